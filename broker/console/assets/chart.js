@@ -128,6 +128,9 @@ function chart({ series, kind }) {
   return { element: h('figure', { class: 'chart' }, legend, plot), update };
 }
 
+/** Turns the zeros of a sample into gaps. Without a broker group, they say nothing. */
+const withoutZeros = (sample) => Object.fromEntries(Object.entries(sample).filter(([, value]) => value !== 0));
+
 /**
  * Creates a card with live `charts`, each `{ kind, series }`, and a selector for their time range, which is stored in the URL.
  * `load({ range_ms })` returns the broker's `{ samples, from_ms, to_ms, step_ms }`.
@@ -143,7 +146,7 @@ export function historyCard({ title, unit, load, charts: specifications, query }
       const { samples: all, from_ms, to_ms, step_ms } = await load({ range_ms: rangeMs || AUTO_RANGE_MS });
       if (requestedMs !== rangeMs) return undefined;
       // The current step may cover only a moment, which would make the end of the line jump.
-      const samples = all.filter((it) => it.time_ms + step_ms <= to_ms);
+      const samples = all.filter((it) => it.time_ms + step_ms <= to_ms).map(isPartial() ? withoutZeros : (it) => it);
       // A sample carries the start time of its step, so the axis of a live series ends at the newest one.
       const to = samples.at(-1)?.time_ms >= to_ms - 3 * step_ms ? samples.at(-1).time_ms : to_ms;
       const from = rangeMs ? from_ms : Math.min(samples[0]?.time_ms ?? to, to - 20 * SECOND_MS);

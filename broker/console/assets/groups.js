@@ -113,7 +113,7 @@ function resetPreview(response) {
       { title: t('Queue'), cell: queueName },
       { title: t('Current offset'), numeric: true, cell: (it) => number(it.from_offset) },
       { title: t('New offset'), numeric: true, cell: (it) => number(it.to_offset) },
-      { title: t('Deliveries canceled'), numeric: true, cell: (it) => number(it.inflight_count) },
+      { title: t('Deliveries canceled'), numeric: true, class: 'wide-only', cell: (it) => number(it.inflight_count) },
     ],
   })];
 }
@@ -211,11 +211,11 @@ const oldest = ({ lag_ms }) => figure(lag_ms, (ms) => (ms ? duration(ms) : NONE)
 const isRetries = ({ topic }) => topic.startsWith('%RETRY%');
 const topicCell = (it) => link(isRetries(it) ? t('Retries') : it.topic, 'topics', it.topic);
 
-/** Shows why the group lags. The broker samples it twice, so this part is loaded separately. */
+/** Shows why the group lags, with the evidence if that covers all broker groups. The broker samples it twice, so this part is loaded separately. */
 function diagnosis(name) {
   const element = h('div', { class: 'live' });
   const show = ({ cause, evidence, next, is_healthy }) => refill(element, !is_healthy && notice([
-    h('strong', { class: 'title' }, t('Diagnosis')), prose(cause), evidence.map((it) => h('p', { class: 'subtext' }, prose(it))), h('p', {}, h('code', {}, next))], 'warning'));
+    h('strong', { class: 'title' }, t('Diagnosis')), prose(cause), !isPartial() && evidence.map((it) => h('p', { class: 'subtext' }, prose(it))), h('p', {}, h('code', {}, next))], 'warning'));
   poll(element, () => get(path`v1/groups/${name}/diagnosis`).then(show).then(() => undefined, (error) => (refill(element), error)));
   return element;
 }

@@ -1,7 +1,7 @@
 // The preview of a request that deletes messages or offsets.
 
 import { h } from './dom.js';
-import { duration, number } from './format.js';
+import { duration } from './format.js';
 import { t } from './i18n.js';
 import { missingFromPreview, previewCount } from './partial.js';
 import { table } from './table.js';
@@ -27,7 +27,7 @@ export function impactPreview(response, summary) {
         { title: t('Consumer group'), class: 'name', cell: (it) => it.group },
         { title: t('Topic'), class: 'name', cell: (it) => it.topic },
         { title: t('Unconsumed'), numeric: true, cell: (it) => previewCount(it.unconsumed_count, response, { isUpper: it.is_upper_bound }) },
-        { title: t('Offsets deleted'), numeric: true, class: 'wide-only', cell: (it) => number(it.offset_count) },
+        { title: t('Offsets deleted'), numeric: true, class: 'wide-only', cell: (it) => previewCount(it.offset_count, response) },
       ],
     }),
   ];

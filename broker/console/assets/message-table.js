@@ -2,6 +2,7 @@
 
 import { get, lookUp, path } from './api.js';
 import { command, commandBox, option } from './command.js';
+import { explainIfDeleted } from './deleted-topics.js';
 import { fill, h, href, refill, setQuery } from './dom.js';
 import { bytes, NONE, number, queueName, time, timeZone } from './format.js';
 import { t } from './i18n.js';
@@ -164,7 +165,7 @@ function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
     if (element.ariaBusy === 'true' || isStopped || isTail && content.matches(':active')) return undefined;
     const isVisible = !last || !isTail;
     element.ariaBusy = String(isVisible);
-    const error = await load().catch((thrown) => thrown);
+    const error = await load().catch((thrown) => explainIfDeleted(thrown, topic)).catch((thrown) => thrown);
     const isLiteTopicNeeded = error?.status === 400 && !values.lite_topic && await isLite(topic);
     element.ariaBusy = 'false';
     if (isLiteTopicNeeded) onLiteTopicNeeded(Object.assign(error, { message: t('Enter a lite topic, or search by message ID or key.') }));

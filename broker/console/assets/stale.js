@@ -9,16 +9,13 @@ import { notice } from './ui.js';
 /** A node that stops is noticed after the sum of these two times at the latest. */
 const PROBE_INTERVAL_MS = 1000;
 const PROBE_TIMEOUT_MS = 3000;
-const ADDRESSES_INTERVAL_MS = 60_000;
+const ADDRESSES_INTERVAL_MS = 30_000;
+/** The key of the stored addresses of the nodes. A node that has stopped cannot be asked for them. */
+const ADDRESSES = 'http-addresses';
 
 /** The live region that contains the warning. The page layout includes it. */
 export const staleNotice = h('div', { class: 'stale-notice', 'aria-live': 'assertive' });
 
-/**
- * The address of each node's HTTP port, by the node's name. A node that has stopped cannot be asked for them.
- * @type {Record<string, string>}
- */
-let addresses = {};
 let addressesReadMs = 0;
 let respondedMs = Date.now();
 
@@ -27,7 +24,9 @@ export const ownNode = () => `${session.broker_group}-${session.node_id}`;
 
 /** Renders the links to the current page on the other nodes. */
 export function otherConsoles() {
-  const others = Object.entries(addresses).filter(([name]) => name !== ownNode());
+  const others = Object.entries(JSON.parse(localStorage.getItem(ADDRESSES) ?? '{}')).filter(
+    ([name]) => name !== ownNode(),
+  );
   const links = others
     .sort()
     .map(([name, address]) => h('a', { href: `${location.protocol}//${address}/${location.hash}` }, name));
@@ -40,11 +39,11 @@ function showWarning() {
   fill(staleNotice, notice([title, text, otherConsoles()], 'danger'));
 }
 
-/** Reads the addresses of the nodes. */
+/** Reads and stores the address of each node's HTTP port, by the node's name. */
 export async function readAddresses() {
   addressesReadMs = Date.now();
   try {
-    addresses = (await lookUp('v1/overview')).http_addresses;
+    localStorage.setItem(ADDRESSES, JSON.stringify((await lookUp('v1/overview')).http_addresses));
   } catch {
     // The next probe that succeeds tries again.
     addressesReadMs = 0;

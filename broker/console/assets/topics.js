@@ -225,7 +225,7 @@ function figures([{ topic, queues, block_reason, is_full, unconsumed_bytes, sent
   const lastMinute = (value) => figure(value, (it) => t('{0}/s in the last minute', bytes(it)));
   return [block_reason && notice(prose(block_reason), 'danger'), is_full && notice(t('The topic has reached its size limit, and rejects sends until its consumers catch up.'), 'warning'), tiles([
     { label: t('Messages'), value: figure(queues.reduce((sum, queue) => sum + queue.message_count, 0)), hint: t('Currently stored') },
-    { label: t('Size'), value: figure(topic.stored_bytes, bytesValue), hint: t('{0} unconsumed', figure(unconsumed_bytes, bytes)), tone: is_full && 'warning' },
+    { label: t('Size'), value: figure(topic.stored_bytes, bytesValue), hint: figure(unconsumed_bytes, (it) => t('{0} unconsumed', bytes(it))), tone: is_full && 'warning' },
     { label: t('Produced'), value: figure(stats.sent_per_second, rateValue), hint: lastMinute(sent_bytes_per_second) },
     { label: t('Consumed'), value: figure(stats.received_per_second, rateValue), hint: lastMinute(received_bytes_per_second) },
     { label: t('Highest lag'), value: figure(mostLagging?.lag_count, (it) => ifKnown(it, number)), hint: mostLagging?.lag_count > 0 && mostLagging.name, tone: mostLagging && lagTone(mostLagging) },

@@ -35,7 +35,8 @@ def set_paused(browser, is_paused):
 def reset(browser, to, expected):
     open_dialog(browser, "Reset offsets", to=to)
     submit(browser)
-    browser.sees(expected, within=DIALOG)
+    # The counts are upper bounds unless the broker knows that the group has no filter.
+    until(expected, lambda: expected in browser.texts(DIALOG)[0].replace("up to ", ""))
     confirm(browser)
 
 
@@ -102,7 +103,13 @@ def grpc_consumer(browser, _):
         for kind in ("push", "simple"):
             subscribe(cluster.here, kind, "jobs", backoff={"delays_ms": [3_600_000]})
             driver.do(
-                "consumer", id=kind, name_server=cluster.endpoint(), group=kind, topic="jobs", kind=kind, failures=1
+                "consumer",
+                id=kind,
+                name_server=cluster.endpoint(),
+                group=kind,
+                topic="jobs",
+                kind=kind,
+                failures={"job": 1},
             )
         [message] = until(
             "a message", lambda: driver.do("receive", id="simple", count=1, invisible_ms=60_000)["messages"]

@@ -80,10 +80,13 @@ def missing_broker_group(browser, _):
             browser.sees(MISSING)
             assert not CLAIMS.search(browser.texts("main")[0]), (address, browser.texts("main"))
             assert "0" not in [it.split()[0] for it in browser.texts(".tile .value") if address != "clients"], address
-            look_everywhere(browser, f"partial-{address or 'overview'}")
+            browser.look(f"partial-{address or 'overview'}")
 
         browser.open("#/groups/far-reader")
         has_tiles(browser, {"Lag": "Unknown", "Time lag": "Unknown", "Members": "Unknown"})
+        browser.sees("Diagnosis", "A broker group is missing")
+        assert "no backlog" not in browser.texts("main")[0] and not browser.texts(".plot .line")
+        look_everywhere(browser, "partial-group")
         browser.open("#/topics/spread")
         open_dialog(browser, "Purge")
         browser.sees("does not include broker group broker-b", "will be deleted: at least 0.", within=DIALOG)
@@ -108,19 +111,17 @@ def stale_pages(browser, _):
         node = cluster.follower()
         others = {f"http://{it.http}/" for it in cluster.nodes.values() if it is not node}
         slowest_ms = 0
+        until("all addresses", lambda: len(node.get("overview")["http_addresses"]) == 3)
+        browser.open("#/api", node.http)
+        until("the stored addresses", lambda: browser.js("localStorage.getItem('http-addresses')"))
 
         def is_marked(address):
             browser.sees("This page is stale.", f"Node {node.name} has not responded", within=".stale-notice")
             links = browser.js("[...document.querySelectorAll('.stale-notice a')].map((it) => it.href)")
             assert set(links) == {it + address for it in others}, links
 
-        def load(address):
-            browser.open(address, node.http)
-            has_addresses = "performance.getEntriesByType('resource').some((it) => it.name.endsWith('/v1/overview'))"
-            until("the addresses of the nodes", lambda: browser.js(has_addresses))
-
         for address in sorted({re.match(r"#/[\w-]*", page[0])[0] for page in all_pages().values()}):
-            load(address)
+            browser.open(address, node.http)
             node.process.send_signal(signal.SIGSTOP)
             begun = time.monotonic()
             try:
@@ -134,7 +135,7 @@ def stale_pages(browser, _):
             browser.counts(".stale-notice .notice", 0)
         measured("console_marks_stale_page_ms", slowest_ms)
 
-        load("#/topics")
+        browser.open("#/topics", node.http)
         node.kill()
         is_marked("#/topics")
         browser.press("Sign out")
@@ -171,11 +172,8 @@ def own_node_removed(browser, _):
         browser.press(other.name)
         browser.sees("2 of 2 nodes up")
         assert not cells(browser, here.name)
-        # Each state but a healthy one needs an explanation.
-        for host in (other.http, here.http):
-            browser.open("#/nodes", host)
-            assert "Degraded" not in browser.texts("main")[0] or browser.texts(".problems li"), browser.texts("main")
-            browser.screenshot("removed-node" if host == here.http else "remaining-node")
+        browser.sees("Degraded", f"Node not member: {here.name}")
+        browser.look("after-removal")
     browser.tolerate_errors("status of 503")
 
 

@@ -116,7 +116,7 @@ def forgiving_search(browser, cluster):
         browser.fill("main", **{"from": "2021-01-01T00:00", "to": "2020-01-01T00:00"})
         assert problem_of(browser, "to") == "The end time must be later than the start time."
     browser.sees("No matches")
-    browser.fill("main", to="2099-01-01T00:00")
+    browser.fill("main", to="")
     browser.try_command("main")
     browser.press("Search")
     browser.sees("Delayed", within=MESSAGE_ROWS)

@@ -52,9 +52,10 @@ def purge_and_restore(browser, cluster):
 
     here.post("topics/drafts/messages", b"kept")
     here.call("DELETE", "/v1/topics/drafts", {"execute": True})
-    browser.open("#/topics/drafts")
-    browser.sees("The topic drafts was deleted, and can still be restored.", within="[role=alert]")
-    assert "topic create" not in browser.texts("main")[0]
+    for address in ("#/messages?topic=drafts", "#/topics/drafts"):
+        browser.open(address)
+        browser.sees("The topic drafts was deleted, and can still be restored.", within="[role=alert]")
+        assert "topic create" not in browser.texts("main")[0]
     browser.screenshot("deleted-topic")
     open_dialog(browser, "Restore", of="drafts")
     confirm(browser)
