@@ -4,7 +4,7 @@ import { get, path, send } from './api.js';
 import { throughputCard } from './chart.js';
 import { command, option } from './command.js';
 import { explainIfDeleted } from './deleted-topics.js';
-import { confirmDelete, formDialog, ifChanged } from './dialog.js';
+import { confirmDelete, formDialog, ifChanged, splitList } from './dialog.js';
 import { fill, h, href, link } from './dom.js';
 import { byteRate, bytes, DAY_MS, duration, HOUR_MS, ifKnown, MINUTE_MS, NONE, number, rate, time } from './format.js';
 import { groupStatus, lagScale, lagTone } from './health.js';
@@ -88,6 +88,27 @@ function retentionText({ retention, unit }) {
   return Number.isInteger(Number(retention)) ? `${Number(retention)}${suffix}` : `${retentionMs(retention, unit)}ms`;
 }
 
+/** Returns the inputs `lite_max` and `lite_hours` for the `settings` of a LITE topic. They appear while `when(values)`. */
+const liteFields = ({ lite_topics_max, lite_expiration_ms }, when) => ({
+  lite_max: { label: t('Maximum number of lite topics'), type: 'number', min: 1, max: 10_000_000, value: lite_topics_max, half: true, when },
+  lite_hours: {
+    label: t('Lite topic expiration (hours)'), type: 'number', min: 0, step: 'any', value: lite_expiration_ms / HOUR_MS || '', optional: true, half: true, when,
+    placeholder: t('As soon as it is empty'), hint: t('Counts from the last send, for a lite topic without subscribers.'),
+  },
+});
+
+const LITE_DEFAULTS = { lite_topics_max: 200_000, lite_expiration_ms: 0 };
+
+/** Returns the settings in which these inputs differ from `before`. */
+const liteChanges = ({ lite_max, lite_hours }, before) => lite_max !== undefined && {
+  lite_topics_max: ifChanged(Number(lite_max), before.lite_topics_max),
+  lite_expiration_ms: ifChanged(Math.round(lite_hours * HOUR_MS), before.lite_expiration_ms),
+};
+
+const liteOptions = ({ lite_topics_max, lite_expiration_ms: ms }) => [
+  ...option('--max-lite-topics', lite_topics_max), ...option('--lite-expiration', ms === undefined ? ms : ms % HOUR_MS ? `${ms}ms` : `${ms / HOUR_MS}h`),
+];
+
 export const createTopic = () => formDialog({
   title: t('Create topic'),
   fields: {
@@ -98,14 +119,20 @@ export const createTopic = () => formDialog({
       when: (values) => !createsDestination(values),
     },
     ...retentionFields({}, (values) => !createsDestination(values) && values.type !== 'compacted'),
+    ...liteFields(LITE_DEFAULTS, ({ type }) => type === 'lite'),
+    placement: {
+      label: t('Broker groups'), optional: true, placeholder: t('The least loaded one'), hint: t('For example: {0}', 'broker-a, broker-b'),
+      when: (values) => !createsDestination(values),
+    },
   },
-  command: ({ name, type, queues, ...values }) => command('topic create', [name || 'NAME'], '--type', type, ...option('--queues', queues), ...option('--retention', retentionText(values))),
+  command: ({ name, type, queues, placement = '', ...values }) => command('topic create', [name || 'NAME'], '--type', type, ...option('--queues', queues),
+    ...option('--retention', retentionText(values)), ...liteOptions(liteChanges(values, LITE_DEFAULTS)), ...option('--broker-groups', splitList(placement).join())),
   success: t('Topic created'),
-  run: async ({ name, type, queues, retention, unit }) => {
+  run: async ({ name, type, queues, retention, unit, placement = '', ...values }) => {
     const [, message_types, destination_kind] = TYPES[type];
     const keeps = unit === UNTIL_CONSUMED ? { until_consumed: true } : { retention_ms: retentionMs(retention, unit) || undefined };
-    const settings = destination_kind ? { destination_kind } : { message_types, compacted: type === 'compacted', ...keeps };
-    await send('POST', 'v1/topics', { name, queue_count: queues && Number(queues), settings });
+    const settings = destination_kind ? { destination_kind } : { message_types, compacted: type === 'compacted', ...keeps, ...liteChanges(values, LITE_DEFAULTS) };
+    await send('POST', 'v1/topics', { name, queue_count: queues && Number(queues), settings, broker_groups: splitList(placement) });
     return href(['topics', name]);
   },
 });
@@ -121,19 +148,21 @@ function editTopic(topic) {
     if (unit === UNTIL_CONSUMED) return { until_consumed: ifChanged(true, topic.settings.until_consumed) };
     return { retention_ms: ifChanged(retentionMs(retention, unit), topic.settings.until_consumed ? null : topic.settings.retention_ms) };
   };
-  const changes = ({ rate: limit, size, queues = topic.queue_count, retention, unit, permission, deduplication }) => ({
+  const changes = ({ rate: limit, size, queues = topic.queue_count, retention, unit, permission, deduplication, ...values }) => ({
     deduplication_property: ifChanged(deduplication.trim(), topic.settings.deduplication_property ?? ''),
     permission: ifChanged(permission, topic.settings.permission),
     send_rate_max: ifChanged(Number(limit), topic.settings.send_rate_max),
     queue_count: ifChanged(Number(queues), topic.queue_count),
     unconsumed_bytes_max: ifChanged(Math.round(size * MIB), topic.settings.unconsumed_bytes_max),
     ...retentionChange(retention, unit),
+    ...liteChanges(values, topic.settings),
   });
   const request = (values) => {
     const { queue_count, ...settings } = changes(values);
     return { queue_count, settings };
   };
-  const hasFixedQueues = isDestination || isInternal(topic) || topic.settings.message_types.includes('LITE');
+  const isLite = topic.settings.message_types.includes('LITE');
+  const hasFixedQueues = isDestination || isInternal(topic) || isLite;
   const isKeyed = topic.settings.compacted || topic.settings.message_types.join() === 'FIFO';
   const url = path`v1/topics/${topic.name}`;
   formDialog({
@@ -141,6 +170,7 @@ function editTopic(topic) {
     submit: t('Save'),
     fields: {
       ...retentionFields(topic.settings, () => hasRetention),
+      ...liteFields(topic.settings, () => isLite),
       size: {
         label: t('Unconsumed size limit (MiB)'), type: 'number', min: 0, step: 'any', value: topic.settings.unconsumed_bytes_max / MIB || '', optional: true,
         placeholder: t('Unlimited'), hint: t('Applies to each broker group.'),
@@ -165,10 +195,10 @@ function editTopic(topic) {
       return command('topic update', [topic.name], ...option('--max-send-rate', send_rate_max), ...option('--queues', queue_count),
         ...option('--max-size', size && (size % MIB ? `${size}B` : `${size / MIB}MiB`)), ...option('--retention', until_consumed && UNTIL_CONSUMED),
         ...(retention_ms === undefined ? [] : ['--retention', retentionText(values) ?? 'default']), ...option('--permission', PERMISSIONS[permission]?.[1]),
-        ...(property === '' ? ['--deduplicate-by='] : option('--deduplicate-by', property)), execute);
+        ...(property === '' ? ['--deduplicate-by='] : option('--deduplicate-by', property)), ...liteOptions(changes(values)), execute);
     },
     changes,
-    needsPreview: (values) => changes(values).unconsumed_bytes_max === 0
+    needsPreview: (values) => changes(values).unconsumed_bytes_max === 0 || changes(values).lite_expiration_ms > 0
       || Object.values(retentionChange(values.retention, values.unit)).some((it) => it !== undefined),
     preview: async (values) => {
       const response = await send('PATCH', url, request(values));

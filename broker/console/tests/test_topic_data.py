@@ -42,6 +42,22 @@ def retention_at_creation(browser, cluster):
     assert problem_of(browser, "rate") == "Enter a number from 0 to 4,294,967,295."
 
 
+def lite_settings(browser, cluster):
+    """Creates a LITE topic in a chosen broker group, changes its limits, and opens one of its lite topics."""
+    here = cluster.here
+    browser.open("#/topics")
+    browser.act("Create topic", "create_topic", name="rooms", type="lite", lite_max="50", placement="broker-a")
+    browser.sees("0 of at most 50", "Pinned")
+    command = browser.act("Edit", "update_topic", preview="will expire immediately: 0", lite_max="60", lite_hours="2")
+    assert "--max-lite-topics 60 --lite-expiration 2h" in command, command
+    settings = here.get("topics/rooms")["topic"]["settings"]
+    assert settings.items() >= {"lite_topics_max": 60, "lite_expiration_ms": 7_200_000}.items(), settings
+    here.post("topics/rooms/messages?lite_topic=room-7", b"anybody there")
+    has_cells(browser, "room-7", {"Messages": "1"})
+    browser.press("room-7")
+    browser.sees("anybody there")
+
+
 def purge_and_restore(browser, cluster):
     """Purges a topic, and restores deleted topics under their own name and under another one."""
     here = cluster.here
@@ -157,4 +173,13 @@ def long_names(browser, cluster):
         assert set(browser.js(overflow, name)) == {False}, address
 
 
-PARTS = [retention_at_creation, purge_and_restore, transactions, filtered_reset, disk_holders, time_zones, long_names]
+PARTS = [
+    retention_at_creation,
+    lite_settings,
+    purge_and_restore,
+    transactions,
+    filtered_reset,
+    disk_holders,
+    time_zones,
+    long_names,
+]
