@@ -9,6 +9,7 @@ import { figure } from './partial.js';
 import { mayOn } from './permissions.js';
 import { sendButton } from './send-message.js';
 import { remoteTable } from './table.js';
+import { messageCount } from './topics.js';
 import { button, card, field, pageHeader, toolbar } from './ui.js';
 
 /** Creates the input for the topic, which suggests names if the user may list them. */
@@ -31,7 +32,7 @@ function chooseTopic(query) {
   };
   const columns = [
     { title: t('Topic'), sort: 'NAME', cell: ({ name }) => h('a', { href: href(['messages'], { topic: name }) }, name) },
-    { title: t('Messages'), sort: 'COUNT', numeric: true, cell: (topic) => figure(topic.message_count) },
+    { title: t('Messages'), sort: 'COUNT', numeric: true, cell: messageCount },
     { title: t('Produced'), help: t('The average of up to the last 70 seconds'), sort: 'RATE', numeric: true, cell: (topic) => figure(topic.sent_per_second, rate) },
   ];
   // A user who may not list topics can still enter a name.

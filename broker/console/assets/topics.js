@@ -139,6 +139,7 @@ export const createTopic = () => formDialog({
 
 /** Returns whether the broker manages a topic. */
 const isInternal = (topic) => topic.broker_groups.length === 0;
+const isLite = (topic) => topic.settings.message_types.includes('LITE');
 
 function editTopic(topic) {
   const isDestination = Boolean(destinationKind(topic.settings));
@@ -161,8 +162,7 @@ function editTopic(topic) {
     const { queue_count, ...settings } = changes(values);
     return { queue_count, settings };
   };
-  const isLite = topic.settings.message_types.includes('LITE');
-  const hasFixedQueues = isDestination || isInternal(topic) || isLite;
+  const hasFixedQueues = isDestination || isInternal(topic) || isLite(topic);
   const isKeyed = topic.settings.compacted || topic.settings.message_types.join() === 'FIFO';
   const url = path`v1/topics/${topic.name}`;
   formDialog({
@@ -170,7 +170,7 @@ function editTopic(topic) {
     submit: t('Save'),
     fields: {
       ...retentionFields(topic.settings, () => hasRetention),
-      ...liteFields(topic.settings, () => isLite),
+      ...liteFields(topic.settings, () => isLite(topic)),
       size: {
         label: t('Unconsumed size limit (MiB)'), type: 'number', min: 0, step: 'any', value: topic.settings.unconsumed_bytes_max / MIB || '', optional: true,
         placeholder: t('Unlimited'), hint: t('Applies to each broker group.'),
@@ -254,7 +254,9 @@ function figures([{ topic, queues, block_reason, is_full, unconsumed_bytes, sent
   const [mostLagging] = stats.groups;
   const lastMinute = (value) => figure(value, (it) => t('{0}/s in the last minute', bytes(it)));
   return [block_reason && notice(prose(block_reason), 'danger'), is_full && notice(t('The topic has reached its size limit, and rejects sends until its consumers catch up.'), 'warning'), tiles([
-    { label: t('Messages'), value: figure(queues.reduce((sum, queue) => sum + queue.message_count, 0)), hint: t('Currently stored') },
+    // The queues of a LITE topic do not include the messages of its lite topics.
+    isLite(topic) ? { label: t('Lite topics'), value: figure(topic.lite_topic_count) }
+      : { label: t('Messages'), value: figure(queues.reduce((sum, queue) => sum + queue.message_count, 0)), hint: t('Currently stored') },
     { label: t('Size'), value: figure(topic.stored_bytes, bytesValue), hint: figure(unconsumed_bytes, (it) => t('{0} unconsumed', bytes(it))), tone: is_full && 'warning' },
     { label: t('Produced'), value: figure(stats.sent_per_second, rateValue), hint: lastMinute(sent_bytes_per_second) },
     { label: t('Consumed'), value: figure(stats.received_per_second, rateValue), hint: lastMinute(received_bytes_per_second) },
@@ -282,7 +284,7 @@ const configuration = ([{ topic }, stats]) => card({ title: t('Configuration') }
   [t('Permission'), PERMISSIONS[topic.settings.permission][0]],
   topic.broker_groups.length > 0 && [t('Broker groups'), [topic.broker_groups.join(', '), ' ', topic.is_pinned && badge(t('Pinned'))]],
   !destinationKind(topic.settings) && [t('Queues'), queueCount(topic)],
-  topic.settings.message_types.includes('LITE') && [t('Lite topics'), t('{0} of at most {1}', figure(topic.lite_topic_count), number(topic.settings.lite_topics_max))],
+  isLite(topic) && [t('Lite topics'), t('{0} of at most {1}', figure(topic.lite_topic_count), number(topic.settings.lite_topics_max))],
   [t('Send rate limit'), topic.settings.send_rate_max ? t('{0} per broker group', rate(topic.settings.send_rate_max)) : t('Unlimited')],
   [t('Unconsumed size limit'), topic.settings.unconsumed_bytes_max ? t('{0} per broker group', bytes(topic.settings.unconsumed_bytes_max)) : t('Unlimited')],
   Boolean(topic.settings.deduplication_property) && [t('Deduplication property'), topic.settings.deduplication_property],
@@ -322,6 +324,9 @@ const queueTable = ([{ topic, queues }]) => queuesCard(queues, {
 const placedQueues = ({ queue_count, broker_groups: names }) => [figure(queue_count), names.length > 0
   && h('span', { class: 'subtext', title: names.join(', ') }, names.slice(0, 2).join(', '), names.length > 2 && ` +${names.length - 2}`)];
 
+/** Renders the number of messages of a listed topic, which does not include those of lite topics. */
+export const messageCount = (it) => (it.lite_topic_count > 0 ? t('{0} lite topics', figure(it.lite_topic_count)) : figure(it.message_count));
+
 function topicPage(name, query) {
   const header = ([{ topic, block_reason, is_full }, , mayOnTopic] = [{}]) => pageHeader({
     title: name,
@@ -343,14 +348,14 @@ function topicPage(name, query) {
   const load = async () => {
     const data = await Promise.all([get(path`v1/topics/${name}`), get(path`v1/topics/${name}/stats`), mayOn({ topic: name })]).catch((error) => explainIfDeleted(error, name));
     // The card refreshes itself, and keeps its page.
-    if (data[0].topic.settings.message_types.includes('LITE') && !liteTopics.hasChildNodes()) fill(liteTopics, liteTopicsCard(name));
+    if (isLite(data[0].topic) && !liteTopics.hasChildNodes()) fill(liteTopics, liteTopicsCard(name));
     return data;
   };
   return livePage(load, header, (slot) => [
     slot(figures),
     movesSection(name),
     throughputCard((range) => get(path`v1/topics/${name}/traffic`, range), query),
-    slot((data) => [h('div', { class: 'split' }, consumerGroups(data), configuration(data)), queueTable(data)]),
+    slot((data) => [h('div', { class: 'split' }, consumerGroups(data), configuration(data)), !isLite(data[0].topic) && queueTable(data)]),
     liteTopics,
   ]);
 }
@@ -371,7 +376,7 @@ export const topicsPage = ([name], query) => (name ? topicPage(name, query) : [
       { title: t('Type'), class: 'wide-only', cell: (it) => [typeBadge(it), ' ', permissionBadge(it)] },
       { title: t('Queues'), numeric: true, class: 'wide-only', cell: placedQueues, sort: 'QUEUES' },
       { title: t('Consumer groups'), numeric: true, class: 'wide-only', cell: (it) => figure(it.group_count), sort: 'GROUPS' },
-      { title: t('Messages'), numeric: true, class: 'wide-only', cell: (it) => figure(it.message_count), sort: 'COUNT' },
+      { title: t('Messages'), numeric: true, class: 'wide-only', cell: (it) => messageCount(it), sort: 'COUNT' },
       { title: t('Size'), numeric: true, cell: (it) => figure(it.stored_bytes, bytes), sort: 'SIZE' },
       { title: t('Produced'), help: t('The average of up to the last 70 seconds'), numeric: true, cell: (it) => figure(it.sent_per_second, rate), sort: 'RATE' },
       { title: t('Bytes in'), help: t('Average, last minute'), numeric: true, class: 'wide-only', cell: (it) => figure(it.sent_bytes_per_second, (value) => ifKnown(value, byteRate)), sort: 'BYTE_RATE' },

@@ -7,8 +7,11 @@ import pathlib
 import sys
 
 import operations
-from harness import Browser, all_pages
+from harness import Browser, all_pages, until
 from steps import OneNode
+
+# Resolves after the console, whose listener comes first, has rendered the page.
+NAVIGATE = "new Promise((resolve) => (addEventListener('hashchange', () => resolve()), location.hash = arguments[0]))"
 
 
 class Sample(OneNode):
@@ -28,8 +31,11 @@ def page_faults(browser, language):
     """Yields the errors of each page, and the pages of the navigation that no test module lists."""
     browser.js("localStorage.setItem('language', arguments[0])", language)
     addresses = [address for address, *_ in all_pages().values()]
+    browser.open("#/no-such-page")
     for address in addresses:
-        browser.open(address)
+        # Every page has the same scripts, so loading them again would only take time.
+        browser.js(NAVIGATE, address)
+        until(address, lambda: browser.js("isLoaded()"))
         shown = browser.texts("[role=alert]")
         browser.read_errors()
         yield from (f"{address} ({language}): {it}" for it in shown + browser.errors)

@@ -54,6 +54,7 @@ def lite_settings(browser, cluster):
     assert settings.items() >= {"lite_topics_max": 60, "lite_expiration_ms": 7_200_000}.items(), settings
     here.post("topics/rooms/messages?lite_topic=room-7", b"anybody there")
     has_cells(browser, "room-7", {"Messages": "1"})
+    has_tiles(browser, {"Lite topics": "1"})
     browser.press("room-7")
     browser.sees("anybody there")
 
