@@ -90,11 +90,13 @@ def failover(browser, cluster):
     old.start()
     browser.sees("3 of 3 nodes up")
     assert browser.js("window.isSamePage")
-    browser.enter(old)
+    browser.open("#/", old.http)
     old.kill()
     browser.sees("This node is not responding", within="[role=alert]")
     old.start()
-    browser.sees("Sign in", within="h1")
+    # The session is valid on every node, and survives a restart.
+    browser.sees("3 of 3 nodes up")
+    browser.counts(".stale-notice .notice", 0)
     browser.expect_errors("ERR_CONNECTION", "ERR_EMPTY_RESPONSE", "status of 401", "status of 503")
 
 

@@ -123,8 +123,9 @@ def forgiving_search(browser, cluster):
 
     browser.js("document.querySelector('.row-opener').click()")
     browser.act("Recall", "recall_message")
-    browser.sees("Recalled", within=MESSAGE_ROWS)
-    browser.js("document.querySelector('.row-opener').click()")
+    # No row may remain that offers the recall again. Only its ID finds a recalled message.
+    browser.sees("No matches")
+    browser.open(f"#/messages?topic=alarms&by=id&what={sent['message_id']}")
     until("the details", lambda: browser.js("isLoaded()"))
     browser.sees("was recalled before it was due", within=".drawer")
     assert not offered(browser, ".drawer")

@@ -19,15 +19,17 @@ def is_chinese(browser, selector):
 def chinese_server_texts(browser, cluster):
     """Checks a diagnosis, a problem, the settings, the error of a request and that of a sign-in."""
     here = cluster.here
-    here.post("topics", {"name": "brimful", "queue_count": 1, "settings": {"unconsumed_bytes_max": 10}})
-    subscribe(here, "sleepers", "brimful")
-    here.post("topics/brimful/messages", b"x" * 100)
+    here.post("topics", {"name": "unread", "queue_count": 1})
+    subscribe(here, "sleepers", "unread")
+    here.post("topics/unread/messages", b"waiting")
+    [name_server] = cluster.name_servers
     browser.open("#/api")
     browser.press("中文")
     browser.sees("概览", within=".sidebar nav")
+    name_server.kill()
     try:
         browser.open("#/")
-        browser.sees("brimful", within=".problems")
+        browser.sees(name_server.address, within=".problems")
         is_chinese(browser, ".problems .muted, .problems .subtext > span")
         browser.look("problems-chinese")
         browser.open("#/groups/sleepers")
@@ -45,10 +47,10 @@ def chinese_server_texts(browser, cluster):
         is_chinese(browser, "[role=alert]")
         browser.screenshot("sign-in-error-chinese")
     finally:
+        name_server.start()
         browser.js("localStorage.removeItem('language')")
         browser.driver.delete_all_cookies()
         browser.enter(here)
-        here.call("DELETE", "/v1/topics/brimful", {"execute": True})
     browser.expect_errors("status of 404")
 
 
