@@ -9,11 +9,12 @@ PAGES = {}
 
 
 def is_chinese(browser, selector):
-    """Waits for the elements, and checks that each has Chinese text and no English sentence outside its code."""
+    """Waits for the elements, and checks that each has Chinese text and no English sentence outside its code and commands."""
     without_code = """[...document.querySelectorAll(arguments[0])].map((it) => it.cloneNode(true))
         .map((it) => (it.querySelectorAll('code').forEach((code) => code.remove()), it.textContent))"""
     for text in until(selector, lambda: browser.js(without_code, selector)):
-        assert re.search("[一-鿿]", text) and not re.search(r"\b[a-z]+ [a-z]+ [a-z]+\b", text), (selector, text)
+        sentence = re.search(r"\b[a-z]+ [a-z]+ [a-z]+\b", re.sub("raftmq [ -~]+", "", text))
+        assert re.search("[一-鿿]", text) and not sentence, (selector, text)
 
 
 def chinese_server_texts(browser, cluster):
