@@ -9,7 +9,7 @@ PAGES = {}
 
 
 def is_chinese(browser, selector):
-    """Waits for the elements, and checks that each has Chinese text and no English sentence outside its code and commands."""
+    """Waits for the elements, and checks that each has Chinese text and no English sentence but commands."""
     without_code = """[...document.querySelectorAll(arguments[0])].map((it) => it.cloneNode(true))
         .map((it) => (it.querySelectorAll('code').forEach((code) => code.remove()), it.textContent))"""
     for text in until(selector, lambda: browser.js(without_code, selector)):
