@@ -3,6 +3,7 @@
 import { classes, fill, h, setQuery, svg } from './dom.js';
 import { DAY_MS, duration, HOUR_MS, localTime, MINUTE_MS, NONE, number, rate, SECOND_MS, time, timeZone } from './format.js';
 import { language, t } from './i18n.js';
+import { figure, isPartial } from './partial.js';
 import { card, errorNotice, loading, poll, segmented } from './ui.js';
 
 /** Without a selected range, a chart shows this much time, or the whole history if that is shorter. */
@@ -54,11 +55,11 @@ function chart({ series, kind }) {
   /** `cursorMs` is the time that the pointer or the keyboard has selected. */
   let [data, x, y, cursorMs] = [{ samples: [] }];
   const tooltipEntry = (sample) => ({ field, label, color }) => h('span', { class: `entry series-${color}` },
-    label, h('strong', {}, sample[field] === undefined ? NONE : kind.format(sample[field])));
+    label, h('strong', {}, sample[field] === undefined ? NONE : figure(sample[field], kind.format)));
   const legendEntry = ({ field, label, color }) => {
     const values = data.samples.flatMap((it) => it[field] ?? []);
     return h('span', { class: `entry series-${color}` }, h('strong', {}, label), values.length > 0
-      && t('avg {0} · max {1}', kind.format(values.reduce((sum, it) => sum + it) / values.length), kind.format(Math.max(...values))));
+      && t('avg {0} · max {1}', figure(values.reduce((sum, it) => sum + it) / values.length, kind.format), figure(Math.max(...values), kind.format)));
   };
 
   const nearest = (distance) => data.samples.reduce((best, it) => (Math.abs(distance(it)) < Math.abs(distance(best)) ? it : best), data.samples[0]);
@@ -127,6 +128,9 @@ function chart({ series, kind }) {
   return { element: h('figure', { class: 'chart' }, legend, plot), update };
 }
 
+/** Turns the zeros of a sample into gaps. Without a broker group, they say nothing. */
+const withoutZeros = (sample) => Object.fromEntries(Object.entries(sample).filter(([, value]) => value !== 0));
+
 /**
  * Creates a card with live `charts`, each `{ kind, series }`, and a selector for their time range, which is stored in the URL.
  * `load({ range_ms })` returns the broker's `{ samples, from_ms, to_ms, step_ms }`.
@@ -142,12 +146,12 @@ export function historyCard({ title, unit, load, charts: specifications, query }
       const { samples: all, from_ms, to_ms, step_ms } = await load({ range_ms: rangeMs || AUTO_RANGE_MS });
       if (requestedMs !== rangeMs) return undefined;
       // The current step may cover only a moment, which would make the end of the line jump.
-      const samples = all.filter((it) => it.time_ms + step_ms <= to_ms);
+      const samples = all.filter((it) => it.time_ms + step_ms <= to_ms).map(isPartial() ? withoutZeros : (it) => it);
       // A sample carries the start time of its step, so the axis of a live series ends at the newest one.
       const to = samples.at(-1)?.time_ms >= to_ms - 3 * step_ms ? samples.at(-1).time_ms : to_ms;
       const from = rangeMs ? from_ms : Math.min(samples[0]?.time_ms ?? to, to - 20 * SECOND_MS);
       fill(state);
-      fill(caption, unit && `${unit} · `, t('{0} resolution', duration(step_ms)), ' · ', timeZone());
+      fill(caption, unit && `${unit} · `, t('{0} resolution', duration(step_ms)), ' · ', timeZone(), isPartial() && [' · ', h('span', { class: 'toned danger' }, t('A broker group is missing'))]);
       plots.hidden = false;
       charts.forEach((it) => it.update({ samples, from, to }));
       return undefined;
