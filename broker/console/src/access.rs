@@ -271,8 +271,6 @@ pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Re
         "is_super": may(operations::CREATE_TEAM),
         "may_change": may_change,
         "operations": Vec::from_iter(operations),
-        "may_change_cluster": may(operations::MOVE_TOPIC),
-        "may_manage_users": may(operations::LIST_USERS),
         "sees_cluster": service.visibility(&access).sees_cluster(),
         "cluster": service.config().cluster,
         "broker_group": service.config().broker_group,
