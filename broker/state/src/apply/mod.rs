@@ -54,7 +54,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use raftmq_env::task;
-use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
+use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::time::{LogTime, WallTime};
@@ -328,7 +328,7 @@ struct ApplyContext<'a> {
     cleared_prefixes: Vec<Vec<u8>>,
     index_writes: IndexWrites,
     /// The size and the end offset of the messages for one consumer group that this entry has appended.
-    redriven: std::collections::BTreeMap<(TopicId, QueueId, GroupId), (u64, QueueOffset)>,
+    redriven: BTreeMap<(TopicId, QueueId, GroupId), (u64, QueueOffset)>,
     /// The topics whose `pending_bytes` this entry has changed.
     pending_bytes_changed: BTreeSet<TopicId>,
     /// The regular queues and lite topics to pass to [`WakeFn`].

@@ -45,21 +45,21 @@ pub async fn check(cluster: &Cluster) {
         return trace::violation(format_args!("a healthy cluster lists no consumer groups"));
     };
     let mut counts = BTreeMap::<String, u64>::new();
-    for group in &cluster.groups {
-        let mut request = wire::SearchAuditRequest::default();
-        loop {
-            let Ok(page) = admin!(group, search_audit, request.clone()) else {
-                return trace::violation(format_args!("{} serves no audit trail", group.name));
-            };
-            let page = page.into_inner();
-            for event in page.events.into_iter().filter(|event| event.error.is_empty()) {
-                *counts.entry(event.request).or_default() += event.count;
-            }
-            if !page.has_more {
-                break;
-            }
-            request.cursor = page.cursor;
+    // Any broker group answers with the events of all.
+    let group = cluster.any_group();
+    let mut request = wire::SearchAuditRequest::default();
+    loop {
+        let Ok(page) = admin!(group, search_audit, request.clone()) else {
+            return trace::violation(format_args!("{} serves no audit trail", group.name));
+        };
+        let page = page.into_inner();
+        for event in page.events.into_iter().filter(|event| event.error.is_empty()) {
+            *counts.entry(event.request).or_default() += event.count;
         }
+        if !page.has_more {
+            break;
+        }
+        request.cursor = page.cursor;
     }
     let names = listed.into_inner().groups.into_iter().map(|group| group.name);
     let names: Vec<_> = names.filter(|name| name.starts_with(PREFIX)).collect();
