@@ -241,8 +241,8 @@ async fn renewed_certificates_apply_without_a_restart() {
     connect(port, &next_ca, None).await.unwrap();
 }
 
-#[test]
-fn certificate_that_only_a_client_may_use_is_rejected_without_a_ca() {
+#[tokio::test]
+async fn certificate_that_only_a_client_may_use_is_rejected_without_a_ca() {
     let files = Files::new();
     let key = rcgen::KeyPair::generate().unwrap();
     std::fs::write(files.path("tls.key"), key.serialize_pem()).unwrap();
