@@ -438,6 +438,11 @@ impl ConsumerState {
         if self.expired.term == term { self.expired.count } else { 0 }
     }
 
+    /// Returns the last Raft term in which retention deleted unconsumed messages.
+    pub fn last_expired_term(&self) -> u64 {
+        self.expired.term
+    }
+
     /// Returns the time at which retention last deleted unconsumed messages.
     pub fn last_expired_at(&self) -> LogTime {
         self.expired.last_at

@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 use tokio::time::sleep;
 
 use crate::amqp_client::{self, Reader};
-use crate::cluster::{Cluster, NodeExt, eventually};
+use crate::cluster::{Cluster, NodeExt, client, eventually};
 use crate::groups::BrokerGroups;
 use crate::json::listed_lag;
 use crate::whole_cluster::get;
@@ -359,4 +359,29 @@ fn all_views_of_the_lag_agree_in_two_broker_groups() {
     broker_groups.run_b();
     let BrokerGroups { name_servers, a, b } = &broker_groups;
     check_all_views(name_servers, &[a, b], "a,b");
+}
+
+#[test]
+fn neither_a_reset_nor_a_purge_counts_as_consumption() {
+    let BrokerGroups { name_servers: _name_servers, a, .. } = &BrokerGroups::start();
+    let traffic = || get(a, "topics/t/traffic?range_ms=300000");
+    let assert_no_consumption = || {
+        let now_ms = traffic()["to_ms"].as_u64().unwrap();
+        let samples = eventually("a later sample exists", || {
+            let mut samples = traffic()["samples"].as_array()?.clone();
+            samples.retain(|sample| sample["received_per_second"].is_number());
+            (samples.last()?["time_ms"].as_u64()? > now_ms + 2000).then_some(samples)
+        });
+        assert!(samples.iter().all(|sample| sample["received_per_second"] == 0.0), "{samples:?}");
+    };
+    a.ok("topic create t");
+    a.ok("group create g");
+    a.ok("subscription create g --topic t");
+    for line in ["group reset-offset g --topic t --to latest --execute", "topic purge t --execute"]
+    {
+        client("message send t backlog --count 50", &a.nodes[0].client());
+        assert_no_consumption();
+        a.ok(line);
+        assert_no_consumption();
+    }
 }

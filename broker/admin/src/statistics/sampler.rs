@@ -21,6 +21,7 @@ use raftmq_raft_store::timer::sleep_aligned;
 
 use super::series::{self, Kind, RANGE_MAX_MS};
 use raftmq_core::node::Node;
+use raftmq_core::node::progress::Epoch;
 use raftmq_core::remote::visibility::Visibility;
 use raftmq_proto::names;
 use raftmq_raft_store::clock::system_ms;
@@ -63,7 +64,12 @@ enum Reading {
     /// The cumulative numbers of sent messages, and of received messages by consumer group.
     /// If `is_reported`, the received messages grow only with the leader's periodic reports.
     /// Two readings are comparable only if no move has added queues in between, which changes `arrived_ms`.
-    Totals { sent: u64, received: BTreeMap<GroupId, u64>, is_reported: bool, arrived_ms: u64 },
+    Totals {
+        sent: u64,
+        received: BTreeMap<(GroupId, Epoch), u64>,
+        is_reported: bool,
+        arrived_ms: u64,
+    },
     /// The number of unconsumed messages, and the store time of the oldest.
     Lag { count: u64, oldest_ms: Option<u64> },
 }
@@ -188,7 +194,7 @@ impl Tracked {
                     Reading::Totals { sent: sent_before, received: before, .. },
                 ) => {
                     // A group that has just started may have skipped millions of messages.
-                    let growth = |(id, count): (&GroupId, &u64)| {
+                    let growth = |(id, count): (_, &u64)| {
                         before.get(id).map_or(0, |before| count.saturating_sub(*before))
                     };
                     let received = received.iter().map(growth).sum();
@@ -385,7 +391,7 @@ fn read(node: &Node, subject: Subject) -> Option<Sample> {
         Subject::BrokerGroup => {
             let state = node.state.read();
             let [sent, received] = state.totals(state.time().log_ms).map(|total| total.current);
-            let received = [(GroupId(0), received)].into();
+            let received = [(Default::default(), received)].into();
             Reading::Totals { sent, received, is_reported: true, arrived_ms: 0 }
         }
         Subject::Topic(topic_id) => {
@@ -397,7 +403,7 @@ fn read(node: &Node, subject: Subject) -> Option<Sample> {
                 let progress = node.progress(ids)?;
                 Some((
                     progress.subscription.group,
-                    totals(0, [(ids.group, progress.passed)].into()),
+                    totals(0, [((ids.group, progress.epoch), progress.passed)].into()),
                 ))
             }));
             totals(sent, BTreeMap::new())
@@ -475,7 +481,7 @@ mod tests {
     fn periodic_reports_of_deliveries_give_a_steady_rate_until_they_end() {
         let mut tracked = Tracked::default();
         for second in (0..=60).step_by(2) {
-            let received = [(GroupId(0), second.min(30) / 10 * 50)].into();
+            let received = [(Default::default(), second.min(30) / 10 * 50)].into();
             tracked.record(
                 second * 1000,
                 Reading::Totals { sent: 0, received, is_reported: true, arrived_ms: 0 },
@@ -509,7 +515,10 @@ mod tests {
     #[test]
     fn rates_omit_a_groups_start_position_and_the_time_of_a_gap() {
         let totals = |sent, received: &[(u32, u64)]| {
-            let received = received.iter().map(|(id, count)| (GroupId(*id), *count)).collect();
+            let received = received
+                .iter()
+                .map(|(id, count)| ((GroupId(*id), Epoch::default()), *count))
+                .collect();
             Reading::Totals { sent, received, is_reported: false, arrived_ms: 0 }
         };
         let mut tracked = Tracked::default();

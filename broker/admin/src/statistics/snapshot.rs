@@ -20,7 +20,7 @@ use super::activity::Activity;
 use super::rows;
 use super::sampler::{BUSY_MAX, Sampler, Subject, arrived_ms};
 use raftmq_core::node::Node;
-use raftmq_core::node::progress::Progress;
+use raftmq_core::node::progress::{Epoch, Progress};
 use raftmq_raft_store::clock::system_ms;
 use raftmq_state::{Queue, Topic, count_messages};
 
@@ -71,7 +71,7 @@ pub(super) struct StatsSnapshot {
     sent: HashMap<(TopicId, u64), u64>,
     /// The sum of each subscription's cursor offsets. Its growth is the number of messages that the consumer
     /// group has received or skipped.
-    passed: HashMap<(GroupTopic, u64), u64>,
+    passed: HashMap<(GroupTopic, Epoch, u64), u64>,
 }
 
 impl Stats {
@@ -232,10 +232,12 @@ impl StatsSnapshot {
     fn add_groups(&mut self, node: &Node, baseline: Option<&Self>, activity: Option<&Activity>) {
         let mut received = HashMap::<String, u64>::new();
         for ids in node.subscriptions(None, None) {
-            let Some(Progress { subscription, passed, .. }) = node.progress(ids) else { continue };
+            let Some(Progress { subscription, passed, epoch, .. }) = node.progress(ids) else {
+                continue;
+            };
             // Count nothing if the baseline lacks this subscription: it may have just started at the
             // end of the topic, skipping millions of messages.
-            let key = (ids, node.state.read().topics.get(&ids.topic).map_or(0, arrived_ms));
+            let key = (ids, epoch, node.state.read().topics.get(&ids.topic).map_or(0, arrived_ms));
             let previous = baseline.and_then(|baseline| baseline.passed.get(&key));
             if let Some(previous) = previous.filter(|previous| **previous < passed) {
                 *received.entry(subscription.group.clone()).or_default() += passed - previous;

@@ -25,12 +25,23 @@ pub struct Progress {
     pub lag: wire::ConsumerLag,
     /// One row for each queue. All lite topics share one row, because there may be millions.
     pub queues: Vec<wire::QueueProgress>,
-    /// The number of messages that the cursors have passed.
+    /// The number of messages that the cursors have passed. Within one `epoch`, it grows only with the messages that
+    /// the consumer group has received or its filter has skipped.
     pub passed: u64,
+    /// See `passed`.
+    pub epoch: Epoch,
     /// The messages that retention has deleted unconsumed since this node became the leader.
     pub expired: wire::ExpiredMessages,
     /// Whether an oldest unconsumed message has left the local log for tiered storage.
     pub has_remote_backlog: bool,
+}
+
+/// A period in which no offset reset has moved the cursors of a subscription, and its count of expired messages
+/// has not restarted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Epoch {
+    reset_index: u64,
+    expired_term: u64,
 }
 
 /// The rows of a subscription's queues, before their ages are read.
@@ -42,6 +53,7 @@ struct Rows {
     /// The first lite topics that lag.
     lagging_lite: Vec<wire::QueueProgress>,
     passed: u64,
+    epoch: Epoch,
 }
 
 impl Rows {
@@ -137,8 +149,9 @@ impl Node {
     /// Returns the progress of a subscription, or `None` if it has been deleted. One that has not started
     /// in this broker group lags from its start position. Blocks on the state store.
     pub fn progress(&self, ids: GroupTopic) -> Option<Progress> {
-        let Rows { mut queues, mut lite, mut lagging_lite, passed } = self.read_cursors(ids)?;
-        let mut progress = Progress { passed, ..Progress::default() };
+        let Rows { mut queues, mut lite, mut lagging_lite, passed, epoch } =
+            self.read_cursors(ids)?;
+        let mut progress = Progress { passed, epoch, ..Progress::default() };
         for row in queues.iter_mut().chain(&mut lagging_lite) {
             progress.has_remote_backlog |= self.read_ages(ids.topic, row);
         }
@@ -246,6 +259,9 @@ impl Node {
                 }
             }
             rows.queues.sort_by_key(|row| row.queue_id);
+            let expired_term = consumer.last_expired_term();
+            rows.epoch = Epoch { reset_index: consumer.last_reset_index.get(), expired_term };
+            rows.passed = rows.passed.saturating_sub(consumer.expired_count(expired_term));
             return Some(rows);
         }
     }
