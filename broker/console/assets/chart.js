@@ -58,8 +58,10 @@ function chart({ series, kind }) {
     label, h('strong', {}, sample[field] === undefined ? NONE : figure(sample[field], kind.format)));
   const legendEntry = ({ field, label, color }) => {
     const values = data.samples.flatMap((it) => it[field] ?? []);
+    // Without a broker group, the gaps include zeros, and the average is a lower bound.
+    const count = (isPartial() ? data.samples : values).length;
     return h('span', { class: `entry series-${color}` }, h('strong', {}, label), values.length > 0
-      && t('avg {0} · max {1}', figure(values.reduce((sum, it) => sum + it) / values.length, kind.format), figure(Math.max(...values), kind.format)));
+      && t('avg {0} · max {1}', figure(values.reduce((sum, it) => sum + it) / count, kind.format), figure(Math.max(...values), kind.format)));
   };
 
   const nearest = (distance) => data.samples.reduce((best, it) => (Math.abs(distance(it)) < Math.abs(distance(best)) ? it : best), data.samples[0]);

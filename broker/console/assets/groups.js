@@ -224,12 +224,12 @@ function summary({ group, total: lag, clients, filters, block_reason, expired })
   return [
     block_reason && notice(prose(block_reason), 'danger'),
     expired.map(({ topic, count, last_ms_ago }) => notice([
-      t('Messages of {0} that expired before this group consumed them: {1}, most recently {2}.', topic, number(count), ago(last_ms_ago)), ' ',
-      link(t('Increase the retention'), 'topics', topic)], 'danger')),
+      t('Messages of {0} that retention or a purge deleted before this group consumed them: {1}, most recently {2}.', topic, number(count), ago(last_ms_ago)), ' ',
+      link(t('Check the retention'), 'topics', topic)], 'danger')),
     filters.filter((it) => !group.settings.binding && it.expressions.length > 1).map(({ topic, expressions }) => notice(
       t('Members subscribe to {0} with different filters: {1}', topic, expressions.join(', ')), 'warning')),
     tiles([
-      { label: t('Lag'), value: figure(lag.lag_count), hint: t('Unconsumed messages'), tone: lagTone(lag) },
+      { label: t('Lag'), value: figure(lag.lag_count), hint: t('Unconsumed messages, including those to skip'), tone: lagTone(lag) },
       { label: t('Time lag'), value: figure(lag.lag_ms, durationValue), hint: t('Oldest unconsumed message'), tone: lagTone(lag) },
       { label: t('In flight'), value: figure(lag.inflight_count), hint: t('Not yet acknowledged') },
       { label: t('Retrying'), value: figure(lag.retry_count), hint: t('Waiting for a retry') },

@@ -110,7 +110,7 @@ function results(values, isTail, { deadLetters, onLiteTopicNeeded }) {
     const dropped = total.dropped > 0 && t('The table keeps {0} rows.', ROWS_MAX);
     if (isTail) return [shown, scanned, dropped];
     const { remaining_count: remaining, next_ms } = last.scan;
-    const end = remaining > 0 ? h('span', { title: time(next_ms).textContent }, t('Not scanned yet: {0}', number(remaining))) : t('Search complete');
+    const end = remaining > 0 ? h('span', { title: time(next_ms).textContent }, t('Not scanned yet: up to {0}', number(remaining))) : t('Search complete');
     return [shown, scanned, last.is_truncated && t('Stopped at the scan limit'), last.missing_broker_groups.length > 0 && !remaining ? t('A broker group is missing') : end, dropped];
   };
   const empty = () => {

@@ -125,7 +125,7 @@ export default {
   '{0} of {1} in flight {2}: consumers fail to process messages, or take longer than the invisible time': '处理中的 {+1}里有 {0} 条{+2}：消费者处理消息失败，或处理耗时超过了不可见时间',
   'is a redelivery': '是重新投递的',
   'are redeliveries': '是重新投递的',
-  "{0} is not behind, but {1} before consumption: the topic's retention time was exceeded, or the disk was full": '{0} 没有滞后，但{+1}，未及消费：超过了主题的保留时间，或磁盘曾经写满',
+  "{0} is not behind, but {1} before consumption: the topic's retention time was exceeded, the disk was full, or the topic was purged": '{0} 没有滞后，但{+1}，未及消费：超过了主题的保留时间、磁盘曾经写满，或主题被清空',
   ': messages that its filters do not match count as consumed': '：与其过滤条件不匹配的消息计为已消费',
   '{0} is not behind{1}': '{0} 没有滞后{+1}',
   "{0} for consumers with another filter: start a consumer for each of the group's filters, or give all consumers the same filter": '{+0}使用其他过滤条件的消费者：请为该组的每个过滤条件各启动一个消费者，或让所有消费者使用相同的过滤条件',

@@ -49,7 +49,7 @@ def message_search(browser, cluster):
     browser.open("#/messages?search=invoices")
     browser.press("invoices")
     shows(browser, bodies(range(59, 9, -1)))
-    browser.sees("Not scanned yet: 10")
+    browser.sees("Not scanned yet: up to 10")
     browser.press("Load more")
     shows(browser, bodies(range(59, -1, -1)))
     browser.sees("Scanned: 60", "Search complete")

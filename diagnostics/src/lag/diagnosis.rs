@@ -296,7 +296,7 @@ impl<'a> Case<'a> {
         {
             let cause = format!(
                 "{name} is not behind, but {} before consumption: the topic's retention time was \
-                 exceeded, or the disk was full",
+                 exceeded, the disk was full, or the topic was purged",
                 deletions(*count, topic)
             );
             return Some(problem(cause, command_line("topic describe", topic, "")));
