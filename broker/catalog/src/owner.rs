@@ -153,6 +153,9 @@ async fn commit_pending(node: Node) {
         }
         replies.push((reply, verdict));
     }
+    // Each holds a copy of every changed user, and the commit makes several more.
+    drop(users);
+    drop(accepted);
     let mut outcome = Ok(());
     if replies.iter().any(|(_, verdict)| verdict.is_ok()) {
         writer.collect_confirmations();

@@ -31,6 +31,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use peak_alloc::PeakAlloc;
 use prost_reflect::MethodDescriptor;
+use raftmq_core::admission::audit::RequestJson;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -79,6 +80,8 @@ impl Bench {
             use_default_remoting_timeout(config);
         })
         .await;
+        // The first audited request builds the descriptors that all later ones share.
+        RequestJson::from_message(&raftmq_proto::raftmq::CreateTopicRequest::default());
         let mut bench = Self { cluster, failures: Vec::new(), _exclusive };
         let methods = inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]);
         for row in inputs::rows("setup.txt") {
