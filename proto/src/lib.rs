@@ -24,6 +24,7 @@ mod catalog;
 pub mod checksum;
 mod client_key;
 pub mod codec;
+mod dead_letters;
 pub mod destination;
 pub mod framed;
 pub mod ids;

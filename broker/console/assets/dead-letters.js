@@ -10,7 +10,7 @@ import { messageBrowser, rowKey } from './message-table.js';
 import { figure, missingFromPreview, previewCount } from './partial.js';
 import { mayOn } from './permissions.js';
 import { table } from './table.js';
-import { action, card, emptyState, errorNotice, linkButton, live, loading, pageHeader } from './ui.js';
+import { action, card, emptyState, errorNotice, linkButton, live, loading, notice, pageHeader } from './ui.js';
 
 /** The maximum number of dead letters that one request examines. */
 const PAGE_MAX = 1000;
@@ -129,7 +129,8 @@ function processRows(verb, group, rows, onDone) {
   });
 }
 
-function browse(group, query, may) {
+/** `blocked` is the reason why no dead letter can be redriven, if there is one. */
+function browse(group, query, may, blocked) {
   const mayRedrive = may('RedriveDeadLetters');
   const mayPurge = may('PurgeDeadLetters');
   const [keys, toolbar] = [new Set(), h('div', { class: 'toolbar message-selection' })];
@@ -139,7 +140,7 @@ function browse(group, query, may) {
     browser.search();
   };
   const buttons = (rows, [redrive, purge], options) => [
-    mayRedrive && action(redrive, () => processRows('redrive', group, rows, onDone), { icon: 'send', ...options }),
+    mayRedrive && action(redrive, () => processRows('redrive', group, rows, onDone), { icon: 'send', blocked, ...options }),
     mayPurge && action(purge, () => processRows('purge', group, rows, onDone), { kind: 'danger', icon: 'trash', ...options }),
   ];
   const onChange = () => {
@@ -148,7 +149,7 @@ function browse(group, query, may) {
     refill(toolbar,
       h('span', { class: rows.length ? 'grow' : 'grow muted wide-only', role: 'status' }, rows.length ? t('{0} selected', number(rows.length)) : t('Select dead letters to redrive or purge them.')),
       rows.length ? buttons(rows, [t('Redrive selected'), t('Purge selected')], { small: true }) : [
-        mayRedrive && action(t('Redrive all'), all('redrive'), { icon: 'send', small: true }),
+        mayRedrive && action(t('Redrive all'), all('redrive'), { icon: 'send', small: true, blocked }),
         mayPurge && action(t('Purge all'), all('purge'), { kind: 'danger', icon: 'trash', small: true }),
       ]);
     toolbar.classList.toggle('active', rows.length > 0);
@@ -162,14 +163,15 @@ function browse(group, query, may) {
     return (mayRedrive || mayPurge) && { keys, onChange, label: (row) => row.system.message_id };
   };
   const browser = messageBrowser(`%DLQ%${group}`, query, { deadLetters: { selection, toolbar: (mayRedrive || mayPurge) && toolbar, actions: (row) => buttons([row], [t('Redrive'), t('Purge')]) } });
-  return browser.elements;
+  return [blocked && notice(blocked, 'warning'), browser.elements];
 }
 
 function ofGroup(group, query) {
   const content = h('div', { class: 'stack' }, loading());
   // The dead-letter topic is created with the first dead letter. A user who may not list dead letters may still read the topic.
-  const mayHaveAny = lookUp('v1/dead-letters').then((it) => it.missing_broker_groups.length > 0 || it.queues.some((queue) => queue.group === group), () => true);
-  Promise.all([mayHaveAny, mayOn({ group })]).then(([isPossible, may]) => content.isConnected && fill(content, isPossible ? browse(group, query, may)
+  const listed = lookUp('v1/dead-letters').then((it) => it.queues.find((queue) => queue.group === group) ?? (it.missing_broker_groups.length > 0 && {}), () => ({}));
+  Promise.all([listed, mayOn({ group })]).then(([queue, may]) => content.isConnected && fill(content, queue
+    ? browse(group, query, may, queue.is_group_deleted && t('This consumer group was deleted. To redrive its dead letters, create it again.'))
     : card({}, emptyState({ icon: 'dead-letter', title: t('No dead letters'), text: t('The dead-letter queue of this consumer group is empty.') }))),
   (error) => fill(content, errorNotice(error)));
   return [

@@ -6,7 +6,7 @@ import { command, commandIn, option } from './command.js';
 import { confirmDelete, formDialog, ifChanged } from './dialog.js';
 import { h, href, link, refill } from './dom.js';
 import { ago, duration, ifKnown, NONE, number, queueName, rate, SECOND_MS, time } from './format.js';
-import { groupStatus, lagScale, lagTone } from './health.js';
+import { groupStatus, LAG_COLUMN, lagScale, lagTone } from './health.js';
 import { t } from './i18n.js';
 import { impactPreview } from './impact.js';
 import { figure, isPartial, missingFromPreview, previewCount } from './partial.js';
@@ -290,7 +290,7 @@ function subscriptions({ group, progress }) {
     columns: [
       { title: t('Topic'), cell: topicCell, sort: (it) => it.topic },
       !rows.every(isShared) && { title: t('Client'), class: 'mono', cell: (it) => it.client_id || NONE, sort: (it) => it.client_id },
-      { title: t('Lag'), numeric: true, cell: (it) => figure(it.lag_count), sort: (it) => it.lag_count },
+      { ...LAG_COLUMN, cell: (it) => figure(it.lag_count), sort: (it) => it.lag_count },
       { title: t('Time lag'), numeric: true, cell: oldest, sort: (it) => it.lag_ms },
       { class: 'actions', cell: (it) => subscriptionMenu({ ...it, group: group.name, is_retry: isRetries(it) }) },
     ],
@@ -299,7 +299,7 @@ function subscriptions({ group, progress }) {
 
 function queues({ progress, isDestination }) {
   const count = (title, field) => ({ title, numeric: true, class: 'wide-only', cell: (it) => number(it[field]), sort: (it) => it[field] });
-  const lag = (most) => ({ title: t('Lag'), numeric: true, cell: (it) => meter(number(queueLag(it)), queueLag(it), most, lagTone(it)), sort: queueLag });
+  const lag = (most) => ({ ...LAG_COLUMN, cell: (it) => meter(number(queueLag(it)), queueLag(it), most, lagTone(it)), sort: queueLag });
   return queuesCard(progress, {
     isDestination,
     // The first page of a long table shows the queues that matter.
@@ -382,7 +382,7 @@ export const groupsPage = ([name], query) => (name ? groupPage(name, query) : [
       { title: t('Status'), cell: groupStatus },
       { title: t('Members'), help: t('The highest number in any broker group'), numeric: true, class: 'wide-only', cell: (it) => ifKnown(it.member_count, figure), sort: 'MEMBERS' },
       { title: t('Topics'), numeric: true, class: 'wide-only', cell: (it) => figure(it.topic_count), sort: 'TOPICS' },
-      { title: t('Lag'), numeric: true, cell: (it) => figure(it.lag_count), sort: 'COUNT' },
+      { ...LAG_COLUMN, cell: (it) => figure(it.lag_count), sort: 'COUNT' },
       { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: oldest, sort: 'AGE' },
       { title: t('In flight'), numeric: true, class: 'wide-only', cell: (it) => figure(it.inflight_count), sort: 'INFLIGHT' },
       { title: t('Retrying'), numeric: true, class: 'wide-only', cell: (it) => figure(it.retry_count) },

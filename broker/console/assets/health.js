@@ -24,6 +24,13 @@ const LAGGING_MS = 5 * MINUTE_MS;
 /** Returns the lag that fills a bar, or 0 for no bars, so that a few messages in flight do not look like a backlog. */
 export const lagScale = (highestLag) => (highestLag >= 100 ? highestLag : 0);
 
+/** The heading of a column of lags. */
+export const LAG_COLUMN = {
+  title: t('Lag'),
+  help: t('Unconsumed messages, including those that the group will skip: filtered ones, and the redriven dead letters of other groups'),
+  numeric: true,
+};
+
 /** Returns whether most of a lag waits for a retry. */
 const isFailing = ({ retry_count, lag_count }) => retry_count * 2 > lag_count;
 

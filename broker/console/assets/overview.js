@@ -4,7 +4,7 @@ import { get, session } from './api.js';
 import { throughputCard } from './chart.js';
 import { classes, h, href, link } from './dom.js';
 import { duration } from './format.js';
-import { brokerGroupStatus, lagTone, nodesUp, problemList, ROLES } from './health.js';
+import { brokerGroupStatus, LAG_COLUMN, lagTone, nodesUp, problemList, ROLES } from './health.js';
 import { t } from './i18n.js';
 import { icon } from './icons.js';
 import { movesSection } from './moves.js';
@@ -102,7 +102,7 @@ const highestLag = ({ lagging, group_count }) => card({ title: t('Consumer lag')
   empty: group_count ? { icon: 'check', title: t('No lag'), text: t('All consumer groups are caught up.') } : { icon: 'group', title: t('No consumer groups yet') },
   columns: [
     { title: t('Consumer group'), class: 'truncate', cell: ({ name }) => link(name, 'groups', name) },
-    { title: t('Lag'), numeric: true, cell: (it) => figure(it.lag_count) },
+    { ...LAG_COLUMN, cell: (it) => figure(it.lag_count) },
     { title: t('Time lag'), numeric: true, cell: (it) => h('span', { class: classes('toned', lagTone(it)) }, it.lag_ms || !it.retry_count ? figure(it.lag_ms, duration) : t('Retrying')), sort: (it) => it.lag_ms },
   ],
 }));

@@ -5,6 +5,7 @@ import { command } from './command.js';
 import { confirmDelete, formDialog } from './dialog.js';
 import { h, link } from './dom.js';
 import { bytes, duration, NONE } from './format.js';
+import { LAG_COLUMN } from './health.js';
 import { t } from './i18n.js';
 import { impactPreview } from './impact.js';
 import { figure, missingFromPreview, previewCount } from './partial.js';
@@ -95,7 +96,7 @@ const COLUMNS = [
     cell: (it) => link(it.is_retry ? t('Retries') : it.topic, 'topics', it.topic),
     sort: (it) => it.topic,
   },
-  { title: t('Lag'), numeric: true, cell: (it) => figure(it.lag_count), sort: (it) => it.lag_count },
+  { ...LAG_COLUMN, cell: (it) => figure(it.lag_count), sort: (it) => it.lag_count },
   {
     title: t('Time lag'),
     numeric: true,

@@ -7,7 +7,7 @@ import { explainIfDeleted } from './deleted-topics.js';
 import { confirmDelete, formDialog, ifChanged, splitList } from './dialog.js';
 import { fill, h, href, link } from './dom.js';
 import { byteRate, bytes, DAY_MS, duration, HOUR_MS, ifKnown, MINUTE_MS, NONE, number, rate, time } from './format.js';
-import { groupStatus, lagScale, lagTone } from './health.js';
+import { groupStatus, LAG_COLUMN, lagScale, lagTone } from './health.js';
 import { t } from './i18n.js';
 import { impactPreview, undoText } from './impact.js';
 import { liteTopicsCard } from './lite-topics.js';
@@ -226,6 +226,8 @@ const purgeTopic = (name) => confirmDelete({
   run: async () => void await send('POST', path`v1/topics/${name}/purge`, { execute: true }),
 });
 
+const MOVING = t('The topic is moving. Wait for the move, or cancel it.');
+
 /** Returns the reason why a topic cannot be purged, if there is one. */
 function purgeProblem(topic) {
   if (topic.name.startsWith('%DLQ%')) return t('Purge dead letters on the Dead letters page.');
@@ -303,7 +305,7 @@ function consumerGroups([, { groups }]) {
     columns: [
       { title: t('Name'), cell: ({ name }) => link(name, 'groups', name), sort: (it) => it.name },
       { title: t('Status'), cell: groupStatus },
-      { title: t('Lag'), numeric: true, cell: (it) => meter(figure(it.lag_count), it.lag_count, most, lagTone(it)), sort: (it) => it.lag_count },
+      { ...LAG_COLUMN, cell: (it) => meter(figure(it.lag_count), it.lag_count, most, lagTone(it)), sort: (it) => it.lag_count },
       { title: t('Time lag'), help: t('The age of the oldest unconsumed message'), numeric: true, cell: (it) => figure(it.lag_ms, (ms) => (it.lag_count ? duration(ms) : NONE)), sort: (it) => it.lag_ms },
       { title: t('In flight'), numeric: true, class: 'wide-only', cell: (it) => figure(it.inflight_count), sort: (it) => it.inflight_count },
     ],
@@ -328,7 +330,7 @@ const placedQueues = ({ queue_count, broker_groups: names }) => [figure(queue_co
 export const messageCount = (it) => (it.lite_topic_count > 0 ? t('{0} lite topics', figure(it.lite_topic_count)) : figure(it.message_count));
 
 function topicPage(name, query) {
-  const header = ([{ topic, block_reason, is_full }, , mayOnTopic] = [{}]) => pageHeader({
+  const header = ([{ topic, block_reason, is_full, is_moving }, , mayOnTopic] = [{}]) => pageHeader({
     title: name,
     breadcrumbs: [link(t('Topics'), 'topics')],
     badges: topic && [topic.settings.message_types.join() === 'NORMAL' && !topic.settings.compacted ? null : typeBadge({ name, ...topic.settings }), permissionBadge(topic.settings)],
@@ -338,9 +340,9 @@ function topicPage(name, query) {
       // A temporary topic ends with the connection of its client.
       !name.startsWith('%TMP%') && menu(name, [
         mayOnTopic('UpdateTopic') && { text: t('Edit'), icon: 'edit', onclick: () => editTopic(topic) },
-        may('MoveTopic') && !isInternal(topic) && { text: t('Move'), icon: 'node', onclick: () => moveTopic(topic) },
-        mayOnTopic('PurgeMessages') && { text: t('Purge'), icon: 'trash', danger: true, blocked: purgeProblem(topic), onclick: () => purgeTopic(name) },
-        mayOnTopic('DeleteTopic') && { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteTopic(name) },
+        may('MoveTopic') && !isInternal(topic) && { text: t('Move'), icon: 'node', blocked: is_moving && MOVING, onclick: () => moveTopic(topic) },
+        mayOnTopic('PurgeMessages') && { text: t('Purge'), icon: 'trash', danger: true, blocked: purgeProblem(topic) || is_moving && MOVING, onclick: () => purgeTopic(name) },
+        mayOnTopic('DeleteTopic') && { text: t('Delete'), icon: 'trash', danger: true, blocked: is_moving && MOVING, onclick: () => deleteTopic(name) },
       ], { small: false }),
     ],
   });

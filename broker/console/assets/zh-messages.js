@@ -199,5 +199,6 @@ export default {
   'Dead letters that cannot be redriven, because their topic was deleted, has moved or is compacted: {0}': '因原主题已删除、已迁移或为压缩主题而无法重新投递的死信：{0}',
   'Up to {0} more were not examined. Those that match are included too.': '另有最多 {0} 条未检查，其中匹配的也会被处理。',
   'Dead letters that no longer exist: {0}': '已不存在的死信：{0}',
+  'This consumer group was deleted. To redrive its dead letters, create it again.': '该消费者组已被删除。要重新投递它的死信，请先重新创建该组。',
   'The message is already due.': '消息已到期。',
 };

@@ -1,7 +1,7 @@
 """Tests that the dialogs for dead letters say what then happens."""
 
 from harness import in_parallel, until
-from steps import DIALOG, MESSAGE_ROWS, confirm, has_cells, look_everywhere, open_dialog, submit, subscribe
+from steps import DIALOG, MESSAGE_ROWS, confirm, has_cells, look_everywhere, offered, open_dialog, submit, subscribe
 
 PAGES = {}
 
@@ -86,6 +86,23 @@ def undeliverable_dead_letters(browser, cluster):
     assert cluster.dead_count("closer") == 3
 
 
+def dead_letters_of_a_deleted_group(browser, cluster):
+    """Checks that no redrive is offered until the consumer group exists again."""
+    cluster.dead_letters("auditor", "ledgers", 2)
+    cluster.here.call("DELETE", "/v1/groups/auditor", {"execute": True})
+    browser.open("#/dead-letters/auditor")
+    browser.sees("This consumer group was deleted")
+    browser.counts(MESSAGE_ROWS, 2)
+    assert offered(browser) == {"Purge all"}, offered(browser)
+    browser.js("document.querySelector(arguments[0]).click()", f"{MESSAGE_ROWS} [type=checkbox]")
+    assert offered(browser) == {"Purge selected"}, offered(browser)
+    look_everywhere(browser, "dead-letters-of-deleted-group")
+    subscribe(cluster.here, "auditor", "ledgers")
+    browser.open("#/dead-letters/auditor")
+    browser.act("Redrive all", "redrive_dead_letters", preview="will be redriven: 2")
+    assert cluster.dead_count("auditor") == 0
+
+
 def outcomes_after_redrive(browser, cluster):
     """Redrives a message for one group, and checks that the other groups keep their outcomes."""
     here = cluster.here
@@ -109,4 +126,10 @@ def outcomes_after_redrive(browser, cluster):
     look_everywhere(browser, "history-after-redrive")
 
 
-PARTS = [restored_dead_letters, many_dead_letters, undeliverable_dead_letters, outcomes_after_redrive]
+PARTS = [
+    restored_dead_letters,
+    many_dead_letters,
+    undeliverable_dead_letters,
+    dead_letters_of_a_deleted_group,
+    outcomes_after_redrive,
+]

@@ -3,7 +3,7 @@
 import time
 
 from harness import until
-from steps import TwoBrokerGroups, has_tiles, own_cluster, tiles
+from steps import TwoBrokerGroups, blocked, has_tiles, offered, own_cluster, tiles
 
 PAGES = {}
 
@@ -45,6 +45,8 @@ def moves(browser, cluster):
         command = start_move(browser, rate="0.01")
         assert "topic move archive --to broker-b --rate 10486B --execute" in command, command
         browser.sees("broker-a → broker-b", "Copying")
+        until("blocked actions", lambda: not {"Move", "Purge", "Delete"} & offered(browser))
+        assert blocked(browser).count("The topic is moving") == 3, blocked(browser)
         browser.look("moving")
         assert "topic move archive --cancel" in browser.act("Cancel move", "move_topic", of="archive")
         until("the end of the move", lambda: not own.here.get("cluster/moves")["moves"])

@@ -54,6 +54,7 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
         group: topic.record.dead_letters_of.clone(),
         topic: topic.record.name.clone(),
         oldest_stored_ms: u64::MAX,
+        is_group_deleted: node.group_id(&topic.record.dead_letters_of).is_err(),
         ..Default::default()
     };
     for (queue_id, queue) in QueueId::all().zip(&topic.queues) {
@@ -113,9 +114,7 @@ async fn process<F: Future<Output = Result<wire::DeadLettersResponse, Status>>>(
     while let Some(from_offset) = sum.next_offset.filter(|_| started.elapsed() < PREVIEW_DURATION) {
         let page = wire::DeadLettersRequest { from_offset, to_offset, ..request.clone() };
         let page = process_page(page).await?;
-        sum.done_count += page.done_count;
-        sum.skipped_count += page.skipped_count;
-        sum.undeliverable_count += page.undeliverable_count;
+        sum.add_counts(&page);
         sum.unscanned_count = page.unscanned_count;
         sum.next_offset = page.next_offset;
     }

@@ -546,6 +546,7 @@ pub async fn describe(
         sent_bytes_per_second,
         received_bytes_per_second,
         is_full,
+        is_moving: state.catalog.running_move(name).is_some(),
         ..Default::default()
     })
 }

@@ -334,6 +334,7 @@ pub(super) fn topic(
         sum.sent_bytes_per_second += part.sent_bytes_per_second;
         sum.received_bytes_per_second += part.received_bytes_per_second;
         sum.is_full |= part.is_full;
+        sum.is_moving |= part.is_moving;
         first_text(&mut sum.block_reason, part.block_reason);
     });
     sort_unique(&mut merged.groups);
@@ -473,6 +474,7 @@ merge! {
     add |sum, part| sum.queues.extend(part.queues),
     finish |merged| combine(&mut merged.queues, |queue| queue.group.clone(), |sum, part| {
         sum.count += part.count;
+        sum.is_group_deleted |= part.is_group_deleted;
         sum.oldest_stored_ms = sum.oldest_stored_ms.min(part.oldest_stored_ms);
         sum.newest_stored_ms = sum.newest_stored_ms.max(part.newest_stored_ms);
     }),
@@ -486,10 +488,8 @@ pub(super) fn dead_letters(
         part.next_offsets.extend(part.next_offset.map(|offset| (name.to_owned(), offset)));
     });
     let (merged, missing_broker_groups) = parts.reduce(|sum, part| {
-        sum.done_count += part.done_count;
-        sum.skipped_count += part.skipped_count;
+        sum.add_counts(&part);
         sum.executed |= part.executed;
-        sum.undeliverable_count += part.undeliverable_count;
         sum.unscanned_count += part.unscanned_count;
         sum.end_offsets.extend(part.end_offsets);
         // A caller that reads only this field must not conclude that it has seen the last page.

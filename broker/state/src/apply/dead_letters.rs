@@ -155,12 +155,12 @@ impl ApplyContext<'_> {
         }
         for topic_id in changed {
             self.state.redriven_topics.insert(topic_id);
-            self.prune_foreign_redrives(topic_id);
+            self.store_foreign_redrives(topic_id);
         }
     }
 
     /// Stores the foreign redrives of a topic, without those whose messages are gone.
-    pub(super) fn prune_foreign_redrives(&mut self, topic_id: TopicId) {
+    pub(super) fn store_foreign_redrives(&mut self, topic_id: TopicId) {
         let topic = self.state.topic_including_deleted_mut(topic_id);
         if let Some(topic) = topic.filter(|topic| !topic.record.foreign_redrives.is_empty()) {
             topic.prune_foreign_redrives();

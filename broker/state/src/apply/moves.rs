@@ -258,7 +258,7 @@ impl ApplyContext<'_> {
             topic.incoming.clear();
         }
         // Later queues reuse these IDs.
-        self.prune_foreign_redrives(topic_id);
+        self.store_foreign_redrives(topic_id);
         self.state.index_cache = Default::default();
     }
 

@@ -273,9 +273,7 @@ async fn sweep_offsets(
         let request =
             DeadLettersRequest { offsets: offsets.to_vec(), ..request(args, swept.executed) };
         let page = action.process_page(admin, request).await?;
-        swept.done_count += page.done_count;
-        swept.skipped_count += page.skipped_count;
-        swept.undeliverable_count += page.undeliverable_count;
+        swept.add_counts(&page);
     }
     Ok(())
 }
@@ -300,9 +298,7 @@ async fn sweep(
         let request =
             DeadLettersRequest { from_offset, to_offset, count, ..request(args, swept.executed) };
         let page = action.process_page(admin, request).await?;
-        swept.done_count += page.done_count;
-        swept.skipped_count += page.skipped_count;
-        swept.undeliverable_count += page.undeliverable_count;
+        swept.add_counts(&page);
         next = page.next_offset;
         let so_far = format!("{} {}", swept.done_count, action.past_participle());
         progress.show(next.unwrap_or(end) - first, &so_far);
