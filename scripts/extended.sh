@@ -49,6 +49,7 @@ build_next_version() {
 # The candidate stands in for a missing OLD or NEW. If both are missing, it is the old version.
 upgrade() {
     local candidate=${SERVER_BINARY:-$CARGO_TARGET_DIR/debug/raftmq}
+    scripts/setup.sh java
     build_debug
     [ -n "${OLD:-}${NEW:-}" ] || build_next_version
     NEW_SERVER_BINARY=$(realpath "${NEW:-$candidate}") SERVER_BINARY=$(realpath "${OLD:-$candidate}") \
@@ -162,7 +163,7 @@ run_job() {
         ;;
 
     ## operations (5 parts): the procedures and tools of operators work
-    upgrade) ## a rolling upgrade and a rollback under `raftmq verify`, between the binaries OLD=PATH and NEW=PATH
+    upgrade) ## a rolling upgrade and a rollback under gRPC, remoting and JMS traffic, between the binaries OLD=PATH and NEW=PATH
         upgrade
         ;;
     object-store) ## backups and tiered storage against MinIO

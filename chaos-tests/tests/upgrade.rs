@@ -1,16 +1,20 @@
-//! Upgrades a cluster under `raftmq verify`, as `docs/guides/nodes.md` describes: forward and back while
-//! the feature level is pinned, and then forward permanently.
+//! Upgrades a cluster under `raftmq verify` and a Java client of each protocol, as `docs/guides/nodes.md`
+//! describes: forward and back while the feature level is pinned, and then forward permanently.
 //!
 //! `SERVER_BINARY` is the old version, which also runs the commands. `NEW_SERVER_BINARY` is the new one.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
+use raftmq_chaos_tests::driver::{Client, Driver};
+use raftmq_chaos_tests::driver_workload::{Consumer, Producer, SendMode};
+use raftmq_chaos_tests::fault_stats::undelivered;
 use raftmq_client::{OutgoingMessage, ReceiveOptions};
 use raftmq_proto::v2::ClientType;
 use raftmq_test_cluster::cluster::{Cluster, ClusterSize};
@@ -269,6 +273,55 @@ impl Backlog {
     }
 }
 
+/// A producer and a consumer of one client library, which run from the start of the upgrade to its end.
+struct Application {
+    client: Client,
+    producer: Producer,
+    consumer: Consumer,
+}
+
+impl Application {
+    const CLIENTS: [Client; 3] = [Client::Java, Client::RemotingJava, Client::Jms];
+    const SENDS_PER_SECOND: u32 = 10;
+
+    async fn start(fixture: &Fixture, client: Client) -> Result<Self> {
+        let name = client.name();
+        let topic = format!("topic create {name} --broker-groups {}", BROKER_GROUPS.join(","));
+        for create in [topic, format!("group create {name}")] {
+            fixture.run_expecting(&create, &[0, 4]).await?;
+        }
+        client.build()?;
+        let cluster = &fixture.cluster;
+        let nodes: Vec<_> = cluster.broker_groups().flat_map(Cluster::client_addresses).collect();
+        let driver = Arc::new(Driver::start_with(
+            client,
+            &cluster.endpoints().join(";"),
+            &fixture.directory.join(name),
+            &[("AMQP_ADDRESSES", &nodes.join(","))],
+        )?);
+        let consumer = Consumer::start_in(driver.clone(), "consumer", "push", name, name).await?;
+        let rate = Self::SENDS_PER_SECOND;
+        let producer = Producer::start_in(driver, "producer", name, SendMode::Plain, rate).await?;
+        Ok(Self { client, producer, consumer })
+    }
+
+    /// Stops the producer. No send may have failed, and each message must arrive.
+    async fn finish(self) -> Result<()> {
+        let name = self.client.name();
+        let sends = self.producer.finish().await;
+        let errors: Vec<_> = sends.iter().filter_map(|send| send.error.as_ref()).collect();
+        ensure!(errors.is_empty(), "{} sends of {name} failed: {errors:#?}", errors.len());
+        eventually("the messages of an application", TIMEOUT, async || {
+            let missing = undelivered(&sends, &self.consumer.values());
+            ensure!(missing.is_empty(), "{name} has not received {missing:?}");
+            Ok(())
+        })
+        .await?;
+        println!("{name}: {} sends, {} deliveries", sends.len(), self.consumer.values().len());
+        Ok(())
+    }
+}
+
 /// Sends a message through one node, and receives and acknowledges it there.
 async fn send_and_consume(address: &str, topic: &str) -> Result<()> {
     let node = [address.to_owned()];
@@ -298,6 +351,10 @@ async fn cluster_rolls_forward_and_back_until_the_feature_level_rises() -> Resul
     let adds_level = new.feature_level > old.feature_level;
     let mut fixture = Fixture::start().await?;
     let backlog = Backlog::store(&fixture).await?;
+    let mut applications = Vec::new();
+    for client in Application::CLIENTS {
+        applications.push(Application::start(&fixture, client).await?);
+    }
     let mut verify = fixture.spawn("verify", "verify --duration 1h --rate 16 --report report")?;
     eventually("the load", TIMEOUT, async || {
         ensure!(verify.log_tail().contains("deliveries"), "{}", verify.log_tail());
@@ -326,6 +383,7 @@ async fn cluster_rolls_forward_and_back_until_the_feature_level_rises() -> Resul
     }
 
     backlog.consume(&fixture.cluster).await?;
+    try_join_all(applications.into_iter().map(Application::finish)).await?;
 
     ensure!(verify.exit_status()?.is_none(), "the load ended early\n{}", verify.log_tail());
     verify.signal("INT")?;
