@@ -1,5 +1,5 @@
 # Builds the image for the builder's architecture, on a machine where `make release` does not work:
-#   docker build -f deploy/Dockerfile -t raftmq:0.4.0 .
+#   docker build -f deploy/Dockerfile -t raftmq:0.5.0 .
 FROM rust:1.100-bookworm AS build
 RUN apt-get update \
     && apt-get install -y --no-install-recommends libclang-dev python3 ca-certificates

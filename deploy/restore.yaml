@@ -30,7 +30,7 @@ spec:
   containers:
     - name: restore
       # The image of the brokers.
-      image: REGISTRY/raftmq:0.4.0
+      image: REGISTRY/raftmq:0.5.0
       # The chart's backup.location, and the broker group to restore.
       args: [backup, restore, /backups, --broker-group, broker-a, --data-dir, /data]
       envFrom:

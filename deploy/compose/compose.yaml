@@ -12,7 +12,7 @@
 name: raftmq
 
 x-raftmq: &raftmq
-  image: ${IMAGE:-raftmq:0.4.0}
+  image: ${IMAGE:-raftmq:0.5.0}
   # No image is published, so an image with this name in a registry is somebody else's.
   pull_policy: never
   read_only: true

@@ -23,7 +23,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 spec:
   podSelector:
@@ -60,7 +60,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 spec:
   # A three-node broker group keeps its quorum with one node down.
@@ -76,7 +76,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 automountServiceAccountToken: false
 ---
 # A node reads this list when it starts. It is not part of the pod template, so that a different
@@ -89,7 +89,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 data:
   members: "1=raftmq-broker-1:8082,2=raftmq-broker-2:8082,3=raftmq-broker-3:8082"
@@ -102,7 +102,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 spec:
   # The headless Service of the StatefulSet. Metrics scrapers use it to discover the pods.
@@ -122,7 +122,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 spec:
   selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: broker, raftmq/broker-group: broker-a}
@@ -139,7 +139,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -162,7 +162,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -185,7 +185,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -208,7 +208,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -231,7 +231,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 spec:
   # A node becomes ready only as a member of its broker group, so nodes must reach each other before
@@ -254,7 +254,7 @@ metadata:
     app.kubernetes.io/component: broker
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     raftmq/broker-group: broker-a
 spec:
   serviceName: raftmq-broker
@@ -271,7 +271,7 @@ spec:
         app.kubernetes.io/component: broker
         app.kubernetes.io/instance: raftmq
         app.kubernetes.io/name: raftmq
-        app.kubernetes.io/version: 0.4.0
+        app.kubernetes.io/version: 0.5.0
         raftmq/broker-group: broker-a
       annotations:
         prometheus.io/port: "8084"
@@ -301,7 +301,7 @@ spec:
       terminationGracePeriodSeconds: 180
       containers:
         - name: broker
-          image: "raftmq:0.4.0"
+          image: "raftmq:0.5.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -15,7 +15,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: namesrv}
@@ -38,7 +38,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   maxUnavailable: 1
   selector:
@@ -53,7 +53,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 automountServiceAccountToken: false
 ---
 apiVersion: v1
@@ -64,7 +64,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   selector: {app.kubernetes.io/name: raftmq, app.kubernetes.io/instance: "raftmq", app.kubernetes.io/component: namesrv}
   ports:
@@ -79,7 +79,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
@@ -96,7 +96,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   # A name server becomes ready when brokers register, so they must be able to reach it before that.
   publishNotReadyAddresses: true
@@ -113,7 +113,7 @@ metadata:
     app.kubernetes.io/component: namesrv
     app.kubernetes.io/instance: raftmq
     app.kubernetes.io/name: raftmq
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   serviceName: raftmq-namesrv
   replicas: 2
@@ -129,7 +129,7 @@ spec:
         app.kubernetes.io/component: namesrv
         app.kubernetes.io/instance: raftmq
         app.kubernetes.io/name: raftmq
-        app.kubernetes.io/version: 0.4.0
+        app.kubernetes.io/version: 0.5.0
       annotations:
         prometheus.io/port: "8080"
         prometheus.io/scrape: "true"
@@ -156,7 +156,7 @@ spec:
       terminationGracePeriodSeconds: 15
       containers:
         - name: namesrv
-          image: "raftmq:0.4.0"
+          image: "raftmq:0.5.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -6,7 +6,7 @@ export default {
   'Name of the cluster, which is the same for all its broker groups': '集群名称，其所有 Broker 组都相同',
   "Name of this node's broker group (the nodes that replicate one log)": '本节点所属 Broker 组（复制同一份日志的节点）的名称',
   'Broker group that founds the cluster and configures its cluster-wide settings; set the same name on all nodes of the cluster': '创建集群并配置集群级配置项的 Broker 组；请在集群的所有节点上设置相同的名称',
-  'ID of this node within its broker group, 1 or greater; never reuse an ID for another node': '本节点在其 Broker 组内的 ID，不小于 1；切勿将同一 ID 再用于其他节点',
+  'ID of this node within its broker group, 1 or greater; two running nodes must never share one': '本节点在其 Broker 组内的 ID，不小于 1；两个运行中的节点绝不能使用同一 ID',
   'Data directory of this node': '本节点的数据目录',
   'IDs and peer addresses of the nodes of this broker group, including this node': '本 Broker 组各节点（含本节点）的 ID 和节点间通信地址',
   'Site of this node; the nodes of one site vote, and those of any other are a standby': '本节点所在的站点；一个站点的节点参与投票，其他站点的节点作为备用',

@@ -56,8 +56,8 @@ macro_rules! broker_settings {
              same name on all nodes of the cluster"
             => founder: String = "broker-a".to_owned();
         node_id("NUMBER"): u64,
-            "ID of this node within its broker group, 1 or greater; never reuse an ID for another \
-             node"
+            "ID of this node within its broker group, 1 or greater; two running nodes must \
+             never share one"
             => node_id: u64 = 1;
 
         data_dir("DIR"): PathBuf,

@@ -16,7 +16,7 @@ import org.testcontainers.containers.wait.strategy.Wait;
 class OrdersTest {
     @Test
     void consumerReceivesTheOrder() throws Exception {
-        try (var raftmq = new GenericContainer<>("raftmq:0.4.0")) {
+        try (var raftmq = new GenericContainer<>("raftmq:0.5.0")) {
             raftmq.withExposedPorts(8081).waitingFor(Wait.forLogMessage("RaftMQ is ready.*", 1)).start();
             var endpoint = raftmq.getHost() + ":" + raftmq.getMappedPort(8081);
 
