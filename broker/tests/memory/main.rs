@@ -48,6 +48,10 @@ const ALLOWANCE_BYTES: usize = 4 << 20;
 /// The outcome of a remoting request that missed its fixed deadline, as it can on a busy machine.
 const REMOTING_TIMEOUT: &str = "14 timed out";
 
+/// The time limit of a request, and its gRPC deadline. In a debug build, the largest request takes
+/// about 15 s of CPU time, and it shares two cores with seven other tests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// The pause between two readings of a budget, which leaves the CPU to the node.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -145,8 +149,7 @@ impl Bench {
         let state_before = memory.state_bytes();
         ALLOCATOR.reset_peak_usage();
         let before = ALLOCATOR.peak_usage();
-        // The largest requests take several seconds of CPU time in a debug build.
-        let (outcome, bytes) = tokio::time::timeout(3 * TEST_TIMEOUT, exchange).await.expect(label);
+        let (outcome, bytes) = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.expect(label);
         let kept = ALLOCATOR.current_usage().saturating_sub(before);
         let state = memory.state_bytes().saturating_sub(state_before).min(kept);
         let allocated = ALLOCATOR.peak_usage().saturating_sub(before + state);

@@ -10,7 +10,7 @@ use raftmq_proto::v2;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::ADMIN_SERVICE;
+use crate::{ADMIN_SERVICE, REQUEST_TIMEOUT};
 
 /// The number of bytes that are kept of a response.
 const HEAD_BYTES: usize = 8 << 10;
@@ -32,7 +32,8 @@ pub async fn grpc(config: &Config, method: &MethodDescriptor, id: &str, body: By
     tokio::spawn(connection);
     let uri = format!("http://{address}/{}/{}", method.parent_service().full_name(), method.name());
     let request = http::Request::post(uri).header("content-type", "application/grpc");
-    let request = request.header("x-mq-client-id", id).header("grpc-timeout", "60S");
+    let timeout = format!("{}S", REQUEST_TIMEOUT.as_secs());
+    let request = request.header("x-mq-client-id", id).header("grpc-timeout", timeout);
     let mut client = client.ready().await.unwrap();
     let (response, mut stream) = client.send_request(request.body(()).unwrap(), false).unwrap();
     stream.send_data(body, true).unwrap();
