@@ -42,14 +42,16 @@ const processPage = (verb, group, { broker_group, ...fields }) => send('POST', i
 /** Says how many matching dead letters a redrive leaves in the queue. `count` is formatted. */
 const undeliverableText = (count) => t('Dead letters that cannot be redriven, because their topic was deleted, has moved or is compacted: {0}', count);
 
+/** Reports what a redrive or a purge has done, and what it has left. */
+const resultText = (verb, { done, undeliverable }) => [VERBS[verb].done(number(done)), undeliverable > 0 && undeliverableText(number(undeliverable))].filter(Boolean).join(' · ');
+
 /** Opens the dialog that redrives or purges all dead letters that match a filter, at a limited rate. */
 function processAll(verb, group, { by, what, from, to }, onDone) {
   const call = ({ topic, tags }, others) => processPage(verb, group, { topic, filter: tags && { type: 'TAG', expression: tags }, ...others });
-  const { planned, done, ...texts } = VERBS[verb];
-  let count = 0;
-  let undeliverableCount = 0;
+  const { planned, ...texts } = VERBS[verb];
+  const sum = { done: 0, undeliverable: 0 };
   let plan;
-  const report = () => [done(number(count)), undeliverableCount > 0 && undeliverableText(number(undeliverableCount))].filter(Boolean).join(' · ');
+  const report = () => resultText(verb, sum);
   formDialog({
     ...texts,
     title: texts.title(group),
@@ -70,14 +72,14 @@ function processAll(verb, group, { by, what, from, to }, onDone) {
     },
     run: async (values, progress, closed) => {
       // A repeated run meets the undeliverable ones again.
-      undeliverableCount = 0;
+      sum.undeliverable = 0;
       // The preview has fixed the end offsets, so that later dead letters are neither purged unseen nor redriven twice.
       for (const [broker_group, end] of Object.entries(plan.end_offsets)) {
         for (let from = 0; from < end;) {
           if (!progress(report())) return;
           const response = await call(values, { broker_group, from_offset: from, to_offset: end, count: Number(values.rate), execute: true });
-          count += response.done_count;
-          undeliverableCount += response.undeliverable_count;
+          sum.done += response.done_count;
+          sum.undeliverable += response.undeliverable_count;
           from = response.next_offset;
           progress(report());
           if (from < end) await Promise.race([closed, new Promise((resolve) => setTimeout(resolve, SECOND_MS))]);
@@ -105,7 +107,7 @@ function processRows(verb, group, rows, onDone) {
     }
     return sum;
   };
-  const { planned, done, ...texts } = VERBS[verb];
+  const { planned, ...texts } = VERBS[verb];
   const impact = async () => {
     const sum = await call(false);
     const gone = rows.length - sum.done - sum.undeliverable;
@@ -113,7 +115,7 @@ function processRows(verb, group, rows, onDone) {
       gone > 0 && h('p', {}, t('Dead letters that no longer exist: {0}', number(gone)))];
   };
   const offsets = rows.map(({ broker_group, offset }) => (broker_group ? `${broker_group}:${offset}` : offset)).join(',');
-  let count;
+  let result;
   formDialog({
     ...texts,
     title: texts.title(group),
@@ -121,10 +123,16 @@ function processRows(verb, group, rows, onDone) {
     destructive: true,
     command: () => command(`dlq ${verb}`, [group], ...option('--offset', offsets), '--execute'),
     run: async (_, progress) => {
-      count = (await call(true, (sum) => progress(done(number(sum.done))))).done;
+      try {
+        result = resultText(verb, await call(true, (sum) => progress(resultText(verb, sum))));
+      } catch (error) {
+        // The requests before the failed one have changed the table.
+        onDone();
+        throw error;
+      }
     },
-    success: () => done(number(count)),
-    stopped: () => `${t('Stopped')} · ${done(number(count))}`,
+    success: () => result,
+    stopped: () => `${t('Stopped')} · ${result}`,
     onDone,
   });
 }

@@ -141,7 +141,7 @@ export const createTopic = () => formDialog({
 const isInternal = (topic) => topic.broker_groups.length === 0;
 const isLite = (topic) => topic.settings.message_types.includes('LITE');
 
-function editTopic(topic) {
+function editTopic(topic, isMoving) {
   const isDestination = Boolean(destinationKind(topic.settings));
   const hasRetention = !topic.settings.compacted && !isDestination;
   const retentionChange = (retention, unit) => {
@@ -162,7 +162,7 @@ function editTopic(topic) {
     const { queue_count, ...settings } = changes(values);
     return { queue_count, settings };
   };
-  const hasFixedQueues = isDestination || isInternal(topic) || isLite(topic);
+  const hasFixedQueues = isMoving || isDestination || isInternal(topic) || isLite(topic);
   const isKeyed = topic.settings.compacted || topic.settings.message_types.join() === 'FIFO';
   const url = path`v1/topics/${topic.name}`;
   formDialog({
@@ -339,7 +339,7 @@ function topicPage(name, query) {
       mayOnTopic('FindMessages') && linkButton(t('View messages'), href(['messages'], { topic: name }), { icon: 'message' }),
       // A temporary topic ends with the connection of its client.
       !name.startsWith('%TMP%') && menu(name, [
-        mayOnTopic('UpdateTopic') && { text: t('Edit'), icon: 'edit', onclick: () => editTopic(topic) },
+        mayOnTopic('UpdateTopic') && { text: t('Edit'), icon: 'edit', onclick: () => editTopic(topic, is_moving) },
         may('MoveTopic') && !isInternal(topic) && { text: t('Move'), icon: 'node', blocked: is_moving && MOVING, onclick: () => moveTopic(topic) },
         mayOnTopic('PurgeMessages') && { text: t('Purge'), icon: 'trash', danger: true, blocked: purgeProblem(topic) || is_moving && MOVING, onclick: () => purgeTopic(name) },
         mayOnTopic('DeleteTopic') && { text: t('Delete'), icon: 'trash', danger: true, blocked: is_moving && MOVING, onclick: () => deleteTopic(name) },

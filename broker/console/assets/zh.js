@@ -491,7 +491,7 @@ export default {
   'The broker groups that responded have nothing to show here, but a broker group is missing.': '已响应的 Broker 组没有可显示的内容，但有 Broker 组缺失。',
   'This node is not responding.': '此节点没有响应。',
   'This node is not responding. The request may or may not have taken effect.': '此节点没有响应。请求可能已生效，也可能未生效。',
-  'You can restore it under Deleted topics for {0}.': '{0} 内可在“已删除的主题”中恢复。',
+  'You can restore it under Deleted topics for {0}.': '可在“已删除的主题”中恢复，期限为 {0}。',
   'Signing out has failed: {0}': '退出登录失败：{0}',
   'Maximum number of lite topics': '轻量主题数上限',
   'Lite topic expiration (hours)': '轻量主题过期时间（小时）',

@@ -40,7 +40,13 @@ pub(super) fn complete(
         let address = Some(&member.load.as_ref()?.http_address).filter(|text| !text.is_empty())?;
         Some((member.broker_name.clone(), address.clone()))
     });
+    // A broker group without a leader reports its nodes, but no figures.
+    let leaderless = responding.clone().filter(|status| status.leader_id == 0).map(|status| {
+        let reason = "the broker group has no leader".to_owned();
+        wire::MissingBrokerGroup { name: status.broker_group.clone(), reason }
+    });
     wire::Overview {
+        missing_broker_groups: missing.iter().cloned().chain(leaderless).collect(),
         http_addresses: http_addresses.collect(),
         node_count: nodes().count() as u32,
         up_node_count: nodes().filter(|node| node.is_up).count() as u32,

@@ -83,6 +83,12 @@ def undeliverable_dead_letters(browser, cluster):
     look_everywhere(browser, "redrive-undeliverable")
     confirm(browser)
     browser.sees(left, within=".toast")
+    browser.open("#/dead-letters/closer")
+    browser.js("document.querySelector(arguments[0]).click()", f"{MESSAGE_ROWS} [type=checkbox]")
+    browser.press("Redrive selected")
+    browser.sees("will be redriven: 0", within=DIALOG)
+    confirm(browser)
+    browser.sees("redriven: 0 · Dead letters that cannot be redriven", within=".toast")
     assert cluster.dead_count("closer") == 3
 
 

@@ -155,6 +155,11 @@ def without_quorum(browser, _):
         has_cells(browser, "broker-a-2", {"Status": "Down", "Entries behind": "Unknown"})
         assert not offered(browser)
         browser.screenshot("no-quorum")
+        browser.open("#/")
+        browser.sees("Outage", "This page is incomplete, because broker group broker-a is missing")
+        has_tiles(browser, {"Topics": "Unknown", "Consumer groups": "Unknown"})
+        assert not any(it in browser.texts("main")[0] for it in ("No lag", "No consumer groups", "First steps"))
+        browser.screenshot("no-quorum-overview")
     browser.tolerate_errors("status of 503")
 
 

@@ -159,7 +159,11 @@ async fn without_a_quorum_a_node_serves_routes_and_diagnostics_but_no_stale_read
     assert_eq!(route_permissions(&cluster, node).await, (json!(6), v2::Permission::ReadWrite));
     Tool(cluster.address(node)).ok(Frame::request(codes::GET_BROKER_CONFIG)).await;
     assert_eq!(cluster.status(node).await.len(), 1);
-    assert!(cluster.http_get(node, "/v1/overview").await.contains("200 OK"));
+    let overview = cluster.http_get(node, "/v1/overview").await;
+    let missing = r#"[{"name":"broker-a","reason":"the broker group has no leader"}]"#;
+    for part in ["200 OK", r#""topic_count":0"#, missing] {
+        assert!(overview.contains(part), "{part} is not in {overview}");
+    }
 
     let mut connection = TcpStream::connect(cluster.address(node)).await.unwrap();
     let stats = on_queue(codes::GET_TOPIC_STATS_INFO);

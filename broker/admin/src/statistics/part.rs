@@ -252,6 +252,11 @@ impl PartHandler {
         for member in &mut cluster.members {
             member.load = loads.remove(&member.node_id);
         }
+        // Without a leader, this node's state can be arbitrarily old.
+        if cluster.leader_id == 0 {
+            let overview = wire::Overview { cluster: Some(cluster), ..Default::default() };
+            return Ok(Rows { overviews: vec![overview], ..Default::default() });
+        }
         let snapshot = snapshot.ok_or_else(shutting_down)?;
         if !self.visibility.sees_cluster() {
             let mut rows = self.visible_rows(move |_| snapshot.rows.clone()).await?;
