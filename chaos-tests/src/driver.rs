@@ -57,7 +57,7 @@ pub enum Client {
     RemotingJava4,
     /// The Go remoting client `rocketmq-client-go`.
     RemotingGo,
-    /// Apache Qpid JMS, whose driver has only the commands of the soak and upgrade tests.
+    /// Apache Qpid JMS, whose driver can only send to queues and consume from them.
     Jms,
 }
 

@@ -7,7 +7,7 @@ import subprocess
 import threading
 from pathlib import Path
 
-from harness import until
+from harness import SECRET, USER, until
 
 SCRIPT = Path(__file__).resolve().parents[3] / "chaos-tests/clients/driver.sh"
 
@@ -42,9 +42,10 @@ class Driver:
                 self.events.append(fields)
 
     def do(self, command, **fields):
-        """Executes a command, which must succeed, and returns its response."""
+        """Executes a command as the admin. It must succeed. Returns its response."""
         seq = next(self.sequence)
-        print(json.dumps({"seq": seq, "do": command, **fields}), file=self.process.stdin, flush=True)
+        line = json.dumps({"seq": seq, "do": command, "access_key": USER, "secret_key": SECRET, **fields})
+        print(line, file=self.process.stdin, flush=True)
         response = until(f"the response to {command}", lambda: self.responses.get(seq))
         assert "error" not in response, response
         return response

@@ -52,14 +52,13 @@ class TwoBrokerGroups(Empty, Cluster):
 
 
 @contextmanager
-def own_cluster(browser, kind, signs_in=True):
+def own_cluster(browser, kind):
     """Starts a cluster of the class `kind`, and directs the browser to it."""
     shared = browser.cluster
     with kind.running(shared.raftmq, 0, browser.screenshots / kind.__name__) as cluster:
         browser.cluster = cluster
         try:
-            if signs_in:
-                browser.enter(cluster.here)
+            browser.enter(cluster.here)
             yield cluster
         except Exception:
             browser.screenshot(f"failed-{kind.__name__}")

@@ -20,10 +20,8 @@ from steps import (
 PAGES = {}
 
 
-class Open(Empty, OneNode):
-    """One node without access control, because the JMS driver has no credentials."""
-
-    options = ()
+class Bare(Empty, OneNode):
+    """One node without sample data."""
 
 
 def set_paused(browser, is_paused):
@@ -94,7 +92,7 @@ def rocketmq_consumer(browser, cluster, protocol, driver):
 
 def grpc_consumer(browser, _):
     """Also tells the failure of a push consumer from a simple consumer that asks for more time."""
-    with own_cluster(browser, Open, signs_in=False) as cluster:
+    with own_cluster(browser, Bare) as cluster:
         driver = Driver(cluster, "java")
         rocketmq_consumer(browser, cluster, "gRPC", driver)
 
@@ -126,12 +124,12 @@ def grpc_consumer(browser, _):
 
 
 def remoting_consumer(browser, _):
-    with own_cluster(browser, Open, signs_in=False) as cluster:
+    with own_cluster(browser, Bare) as cluster:
         rocketmq_consumer(browser, cluster, "Remoting", Driver(cluster, "classic-java", "5.5.1"))
 
 
 def jms_consumer(browser, _):
-    with own_cluster(browser, Open, signs_in=False) as cluster:
+    with own_cluster(browser, Bare) as cluster:
         cluster.here.post("topics", {"name": "tasks", "settings": {"destination_kind": "DESTINATION_KIND_QUEUE"}})
         driver = Driver(cluster, "jms", "--commands")
         driver.do("producer", id="p", topic="tasks")

@@ -17,7 +17,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicInteger;
 
-/** Executes the driver commands of the soak test on JMS queues. See chaos-tests/clients/README.md. */
+/** Executes the driver commands on JMS queues. See chaos-tests/clients/README.md. */
 final class Commands {
     /** With three nodes in each broker group, this step changes both the broker group and the node. */
     private static final int NODE_STEP = 4;
@@ -65,7 +65,12 @@ final class Commands {
     }
 
     private void start(String id, JsonObject command) throws JMSException {
-        var connection = Fixture.failover(nextNode.getAndAdd(NODE_STEP)).createConnection();
+        var factory = Fixture.failover(nextNode.getAndAdd(NODE_STEP));
+        if (command.has("access_key")) {
+            factory.setUsername(command.get("access_key").getAsString());
+            factory.setPassword(command.get("secret_key").getAsString());
+        }
+        var connection = factory.createConnection();
         try {
             connection.setExceptionListener(error -> System.err.println(id + ": " + error));
             var session = connection.createSession(Session.AUTO_ACKNOWLEDGE);
