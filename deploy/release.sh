@@ -163,7 +163,7 @@ out=$scratch/out
 mkdir "$out"
 for machine in ${machines:-x86_64 aarch64}; do
     architecture=$(debian_architecture "$machine")
-    [ -n "${BINARY:-}" ] || step "compiling for $machine" "20 to 30 min the first time" build_dist "$machine"
+    [ -n "${BINARY:-}" ] || step "compiling for $machine" "20 to 95 min the first time" build_dist "$machine"
     binary=${BINARY:-$(dist_binary "$machine")}
     [ -x "$binary" ] || fail "$binary is not an executable"
     work=$scratch/$machine
