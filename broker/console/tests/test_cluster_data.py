@@ -12,7 +12,8 @@ from harness import SECRET, TIMEOUT_S, USER, kill, until
 CLIENT_ROWS = "[aria-label=Clients] tbody tr"
 
 PAGES = {
-    "clients": ("#/clients", "billing", "shipping", "Clients per node"),
+    # An HTTP producer is connected only during a request, so its dialog would fail.
+    "clients": ("#/clients?search=orders&role=CONSUMER", "billing", "shipping", "Clients per node"),
     "name-servers": ("#/name-servers", "broker-a", "Registered"),
     "settings": ("#/settings", "retention", "log_level"),
 }
