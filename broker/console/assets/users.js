@@ -125,11 +125,15 @@ const deletePolicy = ({ user, resource }) => formDialog({
   run: async () => void await send('POST', path`v1/users/${user}/policies`, { removed: [resource] }),
 });
 
-const userActions = (user) => menu(user.name, [
+/** Returns the reason why `user` must stay, if access control is on and no other super user is enabled. */
+const lastSuperUser = (user, users) => session.user && users.every((it) => (it.is_super && !it.disabled) === (it === user))
+  && t('This is the last super user. Create another one first.');
+
+const userActions = (user, blocked) => menu(user.name, [
   may('UpdatePolicies') && { text: t('Add policy'), icon: 'plus', onclick: () => addPolicy([user]) },
   may('UpdateUser') && { text: t('Edit'), icon: 'edit', onclick: () => editUser(user) },
-  may('UpdateUser') && { text: user.disabled ? t('Enable') : t('Disable'), icon: user.disabled ? 'play' : 'pause', onclick: () => setDisabled(user, !user.disabled) },
-  may('DeleteUser') && { text: t('Delete'), icon: 'trash', danger: true, onclick: () => deleteUser(user) },
+  may('UpdateUser') && { text: user.disabled ? t('Enable') : t('Disable'), icon: user.disabled ? 'play' : 'pause', blocked, onclick: () => setDisabled(user, !user.disabled) },
+  may('DeleteUser') && { text: t('Delete'), icon: 'trash', danger: true, blocked, onclick: () => deleteUser(user) },
 ]);
 
 const userTable = (users) => card({ flush: true }, table({
@@ -146,7 +150,7 @@ const userTable = (users) => card({ flush: true }, table({
     { title: t('Role'), cell: (it) => (it.is_super ? badge(t('Super user'), 'accent') : badge(t('User'))), sort: (it) => it.is_super },
     users.some((it) => it.people.length > 0) && { title: t('People'), class: 'wide-only wrap', cell: (it) => (it.people.length ? h('code', {}, it.people.join(', ')) : NONE) },
     { title: t('Policies'), numeric: true, class: 'wide-only', cell: (it) => it.policies.length, sort: (it) => it.policies.length },
-    { class: 'actions', cell: userActions },
+    { class: 'actions', cell: (it) => userActions(it, lastSuperUser(it, users)) },
   ],
 }));
 

@@ -96,6 +96,7 @@ export default {
   'Description': '说明',
   'Diagnosis': '诊断',
   'Disable': '禁用',
+  'This is the last super user. Create another one first.': '这是最后一个超级用户。请先创建另一个。',
   'Disable user': '禁用用户',
   'Disabled': '已禁用',
   'Disk used': '磁盘用量',

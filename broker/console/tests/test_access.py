@@ -1,6 +1,7 @@
 """Tests users and policies, teams, the audit trail, sessions, the protection against other sites, and a broker without access control."""
 
 from harness import SECRET, Node, until
+from steps import blocked
 
 PAGES = {
     "users": ("#/users", "checkout", "Topic:orders"),
@@ -16,6 +17,7 @@ def users(browser, cluster):
         until(f"status {status}", lambda: cluster.here.status("POST", "topics/orders/messages", fields=b"{}", keys=f"kiosk:{secret}") == status)
 
     browser.open("#/users")
+    assert blocked(browser).count("the last super user") == 2, blocked(browser)
     browser.act("Create user", "create_user", name="kiosk", key="first-secret")
     sends(403)
     browser.act("Add policy", "update_policies", of="kiosk", type="Topic", pattern="ord*", source_ips="127.0.0.0/8", decision="allow")
