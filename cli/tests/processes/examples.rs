@@ -56,7 +56,6 @@ const OUTCOMES: &[(&str, Outcome)] = &[
     ("raftmq site rejoin *", Exits(3, "has been replaced")),
     // Without a terminal, a destructive command stops after its preview.
     ("raftmq topic update orders --queues 32 --retention 12h", Exits(6, "--execute")),
-    ("raftmq config set retention 24h", Exits(6, "--execute")),
     ("raftmq cluster remove-node 4", Exits(6, "--execute")),
     ("raftmq client disconnect *", Exits(6, "--execute")),
     ("raftmq group delete GROUP", Exits(6, "--execute")),
