@@ -82,9 +82,18 @@ async fn mqadmin_manages_users_and_policies() -> anyhow::Result<()> {
     driver.producer("producer", "orders", servers.user("app", SECRET)).await?;
     wait_for_send_outcome(true).await?;
 
+    servers.raftmq("policy create app --resources Topic:other --actions Pub").await?;
+    servers
+        .raftmq("policy create app --resources Topic:orders --actions Sub --decision deny")
+        .await?;
+    wait_for_listing("getAcl -s User:app", "Deny", true).await?;
     mqadmin(&driver, "admin", "deleteAcl -s User:app").await?;
-    wait_for_listing("getAcl -s User:app", "Topic:orders", false).await?;
+    wait_for_listing("getAcl -s User:app", "Topic:", false).await?;
     wait_for_send_outcome(false).await?;
+    let one_change = r#""removed":["Topic:orders","Topic:other"]"#;
+    let logs: Vec<_> =
+        (0..3).map(|node| servers.cluster.broker_log(node)).collect::<Result<_, _>>()?;
+    ensure!(logs.concat().contains(one_change), "no node has logged {one_change}");
     mqadmin(&driver, "admin", "deleteUser -u app").await?;
     wait_for_listing("listUser", "\napp ", false).await
 }

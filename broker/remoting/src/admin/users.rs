@@ -202,10 +202,13 @@ pub(super) async fn put_policies(request: &ClientRequest<'_>) -> Result<String, 
             added.push(wire::Policy { resource, actions, source_ips, deny, is_default });
         }
     }
-    let replaced =
-        added.iter().map(|policy| (policy.resource.clone(), policy.is_default)).collect();
+    let replaced = added.iter().map(resource_and_type).collect();
     admin_service(request).update_policies(replacement(request, replaced, added)?).await?;
     Ok(String::new())
+}
+
+fn resource_and_type(policy: &wire::Policy) -> (String, bool) {
+    (policy.resource.clone(), policy.is_default)
 }
 
 /// Returns the request that removes the policies with these resources and types, and adds others.
@@ -217,13 +220,13 @@ fn replacement(
     let user = subject_user(request)?.to_owned();
     let mut removed: Vec<_> = replaced.iter().map(|(resource, _)| resource.clone()).collect();
     // The admin API would fail to find a resource the second time.
+    removed.sort();
     removed.dedup();
     // The admin API removes the policies of both types.
     let rules = rules(request);
     let existing = rules.user(&user).into_iter().flat_map(|user| &user.policies);
     let kept = existing.filter(|policy| {
-        removed.contains(&policy.resource)
-            && !replaced.contains(&(policy.resource.clone(), policy.is_default))
+        removed.contains(&policy.resource) && !replaced.contains(&resource_and_type(policy))
     });
     added.extend(kept.cloned());
     Ok(Request::new(wire::UpdatePoliciesRequest { user, removed, added }))
@@ -236,16 +239,13 @@ pub(super) async fn delete_policies(request: &ClientRequest<'_>) -> Result<Strin
     let is_default = is_default(Some(request.field("policyType")))?.unwrap_or(false);
     let user = rules(request).user(name).cloned();
     let user = user.ok_or_else(|| bad_request(format!("user {name} does not exist")))?;
-    let resources: Vec<_> = match request.field("resource") {
-        "" => (user.policies.iter())
-            .map(|policy| [false, true].map(|kind| (policy.resource.clone(), kind)).to_vec())
-            .collect(),
-        resource => vec![vec![(resource.to_owned(), is_default)]],
+    let replaced = match request.field("resource") {
+        "" => user.policies.iter().map(resource_and_type).collect(),
+        resource => vec![(resource.to_owned(), is_default)],
     };
-    for replaced in resources {
-        let update = replacement(request, replaced, Vec::new())?;
-        ignore_not_found(admin_service(request).update_policies(update).await)?;
-    }
+    // It must be one change, because a permission that outlasted a denial would grant more.
+    let update = replacement(request, replaced, Vec::new())?;
+    ignore_not_found(admin_service(request).update_policies(update).await)?;
     Ok(String::new())
 }
 
