@@ -1,4 +1,4 @@
-//! Obtains valid handles for the rows that settle messages.
+//! Obtains valid handles for the rows that settle or import messages.
 //!
 //! | placeholder | handle | topic |
 //! |---|---|---|
@@ -6,6 +6,7 @@
 //! | `$recall` | the recall handle of a delayed message | `delayed` |
 //! | `$remoting_recall` | the same, in the format of remoting clients | `delayed` |
 //! | `$transaction` | the ID of a pending transaction | `pending` |
+//! | `$head` | the fields of a message to import, with a new message ID | any |
 //!
 //! A single handle refers to a message with the largest body and many keys. The handles of a batch
 //! refer to small messages.
@@ -15,11 +16,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+use prost::Message;
 use raftmq_proto::limits::BODY_BYTES_DEFAULT;
-use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::receive_message_response::Content;
+use raftmq_proto::{raftmq, v2};
 use tonic::transport::Channel;
 
 use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource, send};
@@ -35,7 +37,7 @@ pub async fn fill(cluster: &Cluster, mut text: String) -> String {
     if !text.contains('$') {
         return text;
     }
-    for placeholder in ["$receipt", "$recall", "$remoting_recall", "$transaction"] {
+    for placeholder in ["$receipt", "$recall", "$remoting_recall", "$transaction", "$head"] {
         let count = text.matches(placeholder).count();
         if count > 0 {
             let handles = create(cluster, placeholder, count).await;
@@ -49,6 +51,7 @@ pub async fn fill(cluster: &Cluster, mut text: String) -> String {
 
 async fn create(cluster: &Cluster, placeholder: &str, count: usize) -> Vec<String> {
     let (topic, kind) = match placeholder {
+        "$head" => return (0..count).map(|_| new_head()).collect(),
         "$receipt" => ("inflight", v2::MessageType::Normal),
         "$transaction" => ("pending", v2::MessageType::Transaction),
         _ => ("delayed", v2::MessageType::Delay),
@@ -76,6 +79,11 @@ async fn create(cluster: &Cluster, placeholder: &str, count: usize) -> Vec<Strin
         "$recall" => entries.map(|entry| entry.recall_handle).collect(),
         _ => entries.map(|entry| URL_SAFE.encode(format!("v1 {}", entry.recall_handle))).collect(),
     }
+}
+
+fn new_head() -> String {
+    let message_id = NEXT_ID.fetch_add(1, Ordering::Relaxed).to_string();
+    STANDARD.encode(raftmq::Message { message_id, ..Default::default() }.encode_to_vec())
 }
 
 /// Receives `count` messages and returns their receipt handles.

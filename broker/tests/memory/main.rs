@@ -10,7 +10,7 @@
 //!   The rows of `listings.txt` run after `population.txt` has created much to list.
 //! - Generated inputs, with huge strings, lists and JSON trees, may have any outcome.
 //!
-//! Run with `--no-capture` to see the measurements.
+//! Run with `--no-capture` to see the measurements of a test that passes.
 
 #![allow(clippy::unwrap_used, reason = "this is a test")]
 
@@ -25,7 +25,7 @@ mod streams;
 mod wire;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -64,9 +64,10 @@ static ALLOCATOR: PeakAlloc = PeakAlloc;
 /// Held by each test, because the tests of one process share the allocator.
 static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
 
-/// A node with the topics and messages of `setup.txt`, and the failures found so far.
+/// A node with the topics and messages of `setup.txt`, and the results so far.
 struct Bench {
     cluster: Cluster,
+    reports: Vec<String>,
     failures: Vec<String>,
     _exclusive: MutexGuard<'static, ()>,
 }
@@ -86,7 +87,7 @@ impl Bench {
         .await;
         // The first audited request builds the descriptors that all later ones share.
         RequestJson::from_message(&raftmq_proto::raftmq::CreateTopicRequest::default());
-        let mut bench = Self { cluster, failures: Vec::new(), _exclusive };
+        let mut bench = Self { cluster, reports: Vec::new(), failures: Vec::new(), _exclusive };
         let methods = inputs::methods(&[CLIENT_SERVICE, ADMIN_SERVICE]);
         for row in inputs::rows("setup.txt") {
             match methods.iter().find(|method| method.name() == row.name) {
@@ -149,6 +150,7 @@ impl Bench {
         let state_before = memory.state_bytes();
         ALLOCATOR.reset_peak_usage();
         let before = ALLOCATOR.peak_usage();
+        let started = Instant::now();
         let (outcome, bytes) = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.expect(label);
         let kept = ALLOCATOR.current_usage().saturating_sub(before);
         let state = memory.state_bytes().saturating_sub(state_before).min(kept);
@@ -157,9 +159,9 @@ impl Bench {
         let [allocated_kib, accounted_kib, kib] = [allocated, accounted, bytes].map(|n| n >> 10);
         let report = format!(
             "{label}: allocated {allocated_kib} KiB, accounted {accounted_kib} KiB, \
-             returned {kib} KiB, {outcome:.160}"
+             returned {kib} KiB in {} ms, {outcome:.160}",
+            started.elapsed().as_millis()
         );
-        println!("{report}");
         if allocated > FACTOR * accounted + ALLOWANCE_BYTES {
             self.failures.push(format!("over the bound: {report}"));
         }
@@ -174,6 +176,7 @@ impl Bench {
         if !is_met && !outcome.starts_with(REMOTING_TIMEOUT) {
             self.failures.push(format!("expected {expected}: {report}"));
         }
+        self.reports.push(report);
     }
 
     async fn grpc(&mut self, method: &MethodDescriptor, label: &str, expected: &str, body: &[u8]) {
@@ -243,8 +246,10 @@ impl Bench {
         }
     }
 
+    /// Prints only the failures if there are any, because a CI log shows only a part of a long output.
     fn finish(self) {
         assert!(self.failures.is_empty(), "{}", self.failures.join("\n"));
+        println!("{}", self.reports.join("\n"));
     }
 }
 
