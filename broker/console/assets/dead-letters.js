@@ -123,13 +123,7 @@ function processRows(verb, group, rows, onDone) {
     destructive: true,
     command: () => command(`dlq ${verb}`, [group], ...option('--offset', offsets), '--execute'),
     run: async (_, progress) => {
-      try {
-        result = resultText(verb, await call(true, (sum) => progress(resultText(verb, sum))));
-      } catch (error) {
-        // The requests before the failed one have changed the table.
-        onDone();
-        throw error;
-      }
+      result = resultText(verb, await call(true, (sum) => progress(resultText(verb, sum))));
     },
     success: () => result,
     stopped: () => `${t('Stopped')} · ${result}`,
@@ -177,9 +171,12 @@ function browse(group, query, may, blocked) {
 function ofGroup(group, query) {
   const content = h('div', { class: 'stack' }, loading());
   // The dead-letter topic is created with the first dead letter. A user who may not list dead letters may still read the topic.
-  const listed = lookUp('v1/dead-letters').then((it) => it.queues.find((queue) => queue.group === group) ?? (it.missing_broker_groups.length > 0 && {}), () => ({}));
-  Promise.all([listed, mayOn({ group })]).then(([queue, may]) => content.isConnected && fill(content, queue
-    ? browse(group, query, may, queue.is_group_deleted && t('This consumer group was deleted. To redrive its dead letters, create it again.'))
+  const listed = lookUp('v1/dead-letters').then((it) => {
+    const queue = it.queues.find((row) => row.group === group);
+    return { mayExist: Boolean(queue) || it.missing_broker_groups.length > 0, isGroupDeleted: queue?.is_group_deleted };
+  }, () => ({ mayExist: true, isGroupDeleted: false }));
+  Promise.all([listed, mayOn({ group })]).then(([{ mayExist, isGroupDeleted }, may]) => content.isConnected && fill(content, mayExist
+    ? browse(group, query, may, isGroupDeleted && t('This consumer group was deleted. To redrive its dead letters, create it again.'))
     : card({}, emptyState({ icon: 'dead-letter', title: t('No dead letters'), text: t('The dead-letter queue of this consumer group is empty.') }))),
   (error) => fill(content, errorNotice(error)));
   return [

@@ -173,6 +173,8 @@ export function formDialog({
     } catch (error) {
       fill(result, status, errorNotice(error));
       if (!dialog.open) toast([status?.textContent, error.message].filter(Boolean).join(' · '), 'danger');
+      // An action that can stop halfway has changed the page with its earlier steps.
+      if (stopped && isReady) onDone();
     }
     inputs.disabled = submitButton.disabled = false;
     if (!dialog.open) return;

@@ -27,6 +27,10 @@ class Empty:
         pass
 
 
+class EmptyNode(Empty, OneNode):
+    """One node without the sample data."""
+
+
 class TwoBrokerGroups(Empty, Cluster):
     """Two broker groups with access control, whose only nodes are `here` and `there`."""
 

@@ -2,8 +2,7 @@
 
 from steps import (
     DIALOG,
-    Empty,
-    OneNode,
+    EmptyNode,
     blocked,
     confirm,
     look_everywhere,
@@ -17,13 +16,9 @@ from steps import (
 PAGES = {"cluster-settings": ("#/cluster-settings", "retention_size", "transaction_check_max")}
 
 
-class Configurable(Empty, OneNode):
-    """One node without data, whose settings a test may change."""
-
-
 def cluster_settings(browser, _):
     """Changes a setting of each type after its preview, and unpins one."""
-    with own_cluster(browser, Configurable) as cluster:
+    with own_cluster(browser, EmptyNode) as cluster:
         here = cluster.here
         before = here.get("cluster/settings")
         browser.open("#/settings?search=retention_size")

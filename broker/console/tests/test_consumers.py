@@ -6,8 +6,7 @@ from drivers import Driver
 from harness import kill, until
 from steps import (
     DIALOG,
-    Empty,
-    OneNode,
+    EmptyNode,
     confirm,
     has_cells,
     has_tiles,
@@ -18,10 +17,6 @@ from steps import (
 )
 
 PAGES = {}
-
-
-class Bare(Empty, OneNode):
-    """One node without sample data."""
 
 
 def set_paused(browser, is_paused):
@@ -92,7 +87,7 @@ def rocketmq_consumer(browser, cluster, protocol, driver):
 
 def grpc_consumer(browser, _):
     """Also tells the failure of a push consumer from a simple consumer that asks for more time."""
-    with own_cluster(browser, Bare) as cluster:
+    with own_cluster(browser, EmptyNode) as cluster:
         driver = Driver(cluster, "java")
         rocketmq_consumer(browser, cluster, "gRPC", driver)
 
@@ -124,12 +119,12 @@ def grpc_consumer(browser, _):
 
 
 def remoting_consumer(browser, _):
-    with own_cluster(browser, Bare) as cluster:
+    with own_cluster(browser, EmptyNode) as cluster:
         rocketmq_consumer(browser, cluster, "Remoting", Driver(cluster, "classic-java", "5.5.1"))
 
 
 def jms_consumer(browser, _):
-    with own_cluster(browser, Bare) as cluster:
+    with own_cluster(browser, EmptyNode) as cluster:
         cluster.here.post("topics", {"name": "tasks", "settings": {"destination_kind": "DESTINATION_KIND_QUEUE"}})
         driver = Driver(cluster, "jms", "--commands")
         driver.do("producer", id="p", topic="tasks")
