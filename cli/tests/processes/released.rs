@@ -22,7 +22,7 @@ use crate::recover::messages;
 
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The archive that every release since 0.3.0 has opened and written to.
-const UPGRADED_ARCHIVE: &str = "0.3.0-to-0.4.0.tar.gz";
+const UPGRADED_ARCHIVE: &str = "0.3.0-to-0.5.0.tar.gz";
 
 /// Returns the directory that holds the archives of the released versions.
 fn archive_dir() -> PathBuf {

@@ -22,7 +22,7 @@ use crate::replica::commands as simple;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The archive whose log has entries of every released feature level.
-const UPGRADED_ARCHIVE: &str = "0.3.0-to-0.4.0.tar.gz";
+const UPGRADED_ARCHIVE: &str = "0.3.0-to-0.5.0.tar.gz";
 
 /// Returns the directory that holds the archives of the released versions.
 fn archive_dir() -> PathBuf {
