@@ -35,7 +35,12 @@ for program in "$root"/usr/bin/*; do
         exit 1
     fi
     grep --only-matching '/[^ ]*' <<< "$libraries" | while read -r library; do
-        install -D -m 755 "$sysroot$library" "$root$library"
+        # The image has no ld.so.cache, so its loader searches only the standard directories.
+        case $library in
+        /lib* | /usr/lib*) destination=$library ;;
+        *) destination=/usr/lib/${library##*/} ;;
+        esac
+        install -D -m 755 "$sysroot$library" "$root$destination"
     done
 done
 
