@@ -95,7 +95,7 @@ def take(browser, layout, pages):
             browser.screenshot(f"dialog-{name}-{button}-{layout}")
         if open_details(browser):
             browser.screenshot(f"{name}-details-{layout}")
-    browser.js("dispatchEvent(new Event('signed-out'))")
+    browser.js("dispatchEvent(new CustomEvent('signed-out', { detail: { english: '' } }))")
     browser.screenshot(f"sign-in-{layout}")
     browser.js("localStorage.clear()")
 
