@@ -245,7 +245,13 @@ pub(super) async fn delete_policies(request: &ClientRequest<'_>) -> Result<Strin
     };
     // It must be one change, because a permission that outlasted a denial would grant more.
     let update = replacement(request, replaced, Vec::new())?;
-    ignore_not_found(admin_service(request).update_policies(update).await)?;
+    let updated = admin_service(request).update_policies(update).await;
+    if request.field("resource").is_empty() {
+        // If one policy has just been deleted, the leader rejects the change and keeps all others.
+        updated?;
+    } else {
+        ignore_not_found(updated)?;
+    }
     Ok(String::new())
 }
 
