@@ -28,7 +28,8 @@ in_part() {
 run_drills() {
     scripts/setup.sh namespaces
     build_release
-    chaos-tests/run.sh suite "$1" --shard "$part" --jobs 5 --seed "${SEED:-1}"
+    # One drill with Java clients can keep a core busy, and the sends of an overloaded drill time out.
+    chaos-tests/run.sh suite "$1" --shard "$part" --jobs $(($(nproc) + 1)) --seed "${SEED:-1}"
 }
 
 # run_workloads FILTER...
